@@ -187,6 +187,28 @@ async def test_the_application_removes_a_transaction_from_its_thread_or_the_even
                 mempool.remove(*wrong)
 
 
+class Refusing(Plain):
+    """Names what starts with "bad" in `propose`."""
+
+    def propose(self, context):
+        for each in context.transactions:
+            if each.startswith(b"bad"):
+                context.refuse(each, "it is bad")
+        self.context = context
+        return b" ".join(each for each in context.transactions if each not in context.refused) or None
+
+
+async def test_propose_refuses_a_transaction_by_name():
+    async with alone(application := Refusing(), mempool := application.mempool):
+        bad, good = [await mempool.submit(each) for each in (b"bad", b"good")]
+        with pytest.raises(TransactionRejected, match="it is bad"):
+            await bad.finalized()
+        assert (await good.finalized(), mempool.pending()) == (1, [])
+    for message, *wrong in (("must be bytes, not list", [b"bad"], "it is bad"), ("the reason", b"bad", "")):
+        with pytest.raises(TypeError, match=message):
+            application.context.refuse(*wrong)
+
+
 class Builder(Notary):
     """Leaves out what starts with "fails", and adds bytes of its own."""
 

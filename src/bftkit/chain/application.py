@@ -22,10 +22,10 @@ class ProposalContext:
         evidence: The proofs of equivocation that the block will contain.
         max_payload_bytes: Maximum length of the payload.
         required: Whether the block is proposed even if `propose` returns None, in which case its payload is empty.
-        transactions: The best transactions of the `Mempool` that are not in `pending`, in order.
+        transactions: The best transactions of the `Mempool` that are not in `pending`, in the order to take them.
 
             They fit into a payload with 8 further bytes for each, and into the wanted length unless one is longer.
-            If the block cannot take all, take the first ones.
+            If the block cannot take all, take the first ones. Pass one that no block can take to `refuse`.
         pending: The block's ancestors that are not executed yet, oldest first. At depth 1 there are none.
         needs_block: Returns whether a result has waited long enough for a block that certifies it. `DeferredExecution`
             needs it.
@@ -37,6 +37,7 @@ class ProposalContext:
         extensions: If the application has `VoteExtensions`, those of a quorum for the block of `last_certificate`.
 
             It is None for the chain's first block, in a call that only asks, and if too many validators have none.
+        refused: The reason for each transaction that was passed to `refuse`, which a test of `propose` can read.
     """
 
     height: int
@@ -52,6 +53,26 @@ class ProposalContext:
     leads: bool = True
     wanted_payload_bytes: int = MAX_PAYLOAD_BYTES
     extensions: Extensions | None = field(default=None, repr=False)
+    refused: dict[bytes, str] = field(default_factory=dict, repr=False, compare=False)
+
+    def refuse(self, transaction: bytes, reason: str) -> None:
+        """Name a transaction that no block can take, so that this node's mempool drops it when `propose` ends.
+
+        The pool then refuses the peers' copies for `lifetime_s`. So merely leave out a transaction that a later block
+        may take, or that conflicts with a pending block, which may never become final.
+
+        Args:
+            transaction: One of `transactions`. If the payload has it nevertheless, it stays in the pool.
+            reason: The message of the `TransactionRejected` that its receipt on this node raises.
+
+        Raises:
+            TypeError: The transaction is not bytes, or the reason is not a string with some text.
+        """
+        if type(transaction) is not bytes:
+            raise TypeError(f"a transaction must be bytes, not {type(transaction).__name__}")
+        if type(reason) is not str or not reason:
+            raise TypeError(f"the reason must be a string with some text, not {reason!r:.200}")
+        self.refused[transaction] = reason
 
 
 class Application(Protocol):
@@ -85,6 +106,7 @@ class Application(Protocol):
         learn whether a block is due: if it gets a payload, it asks for another leader after a timeout. So every
         validator must know the work, and software without a `Mempool` must gossip it.
 
+        The leader calls the method once for a block, unless it takes none of the mempool's transactions or fails.
         A coroutine is cancelled when its block is no longer needed, or after twice the leader timeout, or twice
         the time of the last call if that is longer. An exception or an unusable payload is logged, and the method is
         called again, with fewer transactions if it had any. `NotReady` is not logged, and only postpones the block,

@@ -122,8 +122,8 @@ class Mempool[T]:
             selection. If a verdict depends on the earlier ones since the last block, as in ABCI, make it more than the
             pool holds. All are then checked in the order of their arrival, before any new one.
         evicts: Whether a full pool drops its worst transaction. Otherwise it refuses new ones before `admit` sees them.
-        searches: Whether to make further selections for a block if `propose` leaves transactions out. If False, the
-            first payload counts unless it fails, so `propose` itself must keep what it omits from starving the rest.
+        searches: Whether to call `propose` again, with other transactions, if its payload has none of those that it
+            got. If False, that payload is the block, and the other transactions get their chance in the next one.
             A leader must also return a payload while `pending` lists a transaction, even if it gets none. Only a
             leader learns that `validate` refuses one, so the other validators would otherwise replace it.
 

@@ -1,6 +1,7 @@
 """The order and the values of the consensus calls. They are those of CometBFT 0.38.17 and Tendermint 0.34."""
 
 from hashlib import sha256
+from itertools import takewhile
 
 import anyio
 import pytest
@@ -117,6 +118,17 @@ async def test_omitted_transactions_that_fill_a_block_do_not_starve_later_ones(t
         for number in range(5):
             await node.rpc("broadcast_tx_sync", tx=b"no=%d" % number)
         await node.commit(b"a=1")
+
+
+async def test_a_transaction_at_which_prepare_proposal_stops_does_not_starve_later_ones(tmp_path):
+    async with members(tmp_path) as [node]:
+        node.application.edits["prepare_proposal"] = lambda request, _: {
+            "txs": list(takewhile(lambda each: each != b"no=", request.txs))
+        }
+        await node.start()
+        await node.rpc("broadcast_tx_sync", tx=b"no=")
+        height = await node.commit(b"a=1")
+        assert methods(node)[2 : 2 + 4 * height] == BLOCK * height
 
 
 async def test_only_a_leader_prepares_and_only_its_proposal_is_processed(tmp_path):

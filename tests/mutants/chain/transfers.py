@@ -1,5 +1,6 @@
 """The stalls that a simpler rule has caused on the way of blocks, snapshots, transactions and swap requests."""
 
+from bftkit.chain.protocol.mempool.selection import Kind
 from tests.chain import test_attacks as attacks, test_key_failures as key_failures
 from tests.chain.progress import (
     test_hostile_sources as hostile,
@@ -128,6 +129,19 @@ _TRANSACTIONS = (
         selector.test_a_transaction_that_only_the_other_validators_refuse_stops_no_chain,
         "pbft",
         True,
+    ),
+    broken(
+        "the rotation begins the block after one that has left a sender out",
+        "protocol.mempool.selector:Selector._opening_after",
+        answering(Kind.BEST),
+        selector.test_under_a_limit_on_gas_the_rotation_takes_one_place_in_every_other_block,
+    ),
+    broken(
+        "what propose refuses by name leaves the pool",
+        "protocol.leader.proposer:Proposer._drop_refused",
+        doing_nothing,
+        selector.test_a_refused_transaction_leaves_at_once_and_its_submitter_learns_why,
+        None,
     ),
 )
 

@@ -207,12 +207,15 @@ class AbciApplication:
         return None
 
     async def _reap(self, pending: Sequence[bytes]) -> list[Transaction]:
-        """Take the first transactions that fit into a block's bytes and gas. Those that have blocked others go last."""
+        """Take the first transactions that fit into a block's bytes and gas. Those that have blocked others go last.
+
+        The very first keeps its place, which the mempool's rotation gives to each transaction in time.
+        """
         parameters, taken = self._state.parameters, list[Transaction]()
         room, gas = self._state.max_transaction_bytes, parameters.max_gas
-        for transaction in sorted(await self.mempool.check(pending), key=attrgetter("omissions"))[
-            :MAX_BLOCK_TRANSACTIONS
-        ]:
+        checked = await self.mempool.check(pending)
+        in_order_of_use = checked[:1] + sorted(checked[1:], key=attrgetter("omissions"))
+        for transaction in in_order_of_use[:MAX_BLOCK_TRANSACTIONS]:
             room, gas = room - _size_of([transaction.data]), gas - (transaction.gas_wanted or 0)
             if room < 0 or gas < 0 <= parameters.max_gas:
                 break

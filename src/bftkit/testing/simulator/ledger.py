@@ -22,6 +22,9 @@ SNAPSHOT_INTERVAL = 4
 OMITTED = b"omitted"
 """The start of a transaction that `admit` lets pass, but `propose` leaves out."""
 
+REFUSED = b"refused"
+"""The start of a transaction that `admit` lets pass, but `propose` refuses by name."""
+
 POISONOUS = b"poisonous"
 """The start of a transaction that `admit` lets pass, but for which `propose` raises an exception."""
 
@@ -88,9 +91,14 @@ class Ledger:
             return (b"long %d" % context.time_ms).ljust(PIECE_BYTES + 1)
         waiting = (each for each in self.pool if all(each != block.payload for block in context.pending))
         payload = next(waiting, b"load %d" % context.time_ms if self.is_busy else None)
+        for each in context.transactions:
+            if each.startswith(REFUSED):
+                context.refuse(each, "no block can take it")
         if any(each.startswith(POISONOUS) for each in context.transactions):
             raise ApplicationError("a transaction is poisonous")
-        payload = b"\n".join(each for each in context.transactions if not each.startswith(OMITTED)) or payload
+        payload = (
+            b"\n".join(each for each in context.transactions if not each.startswith((OMITTED, REFUSED))) or payload
+        )
         return INVALID + payload if self.cheats and payload is not None else payload
 
     def validate(self, block: Block, pending: Sequence[Block]) -> bool:

@@ -32,9 +32,7 @@ class Rig:
         self.add(f"{sender}{sequence}", source, sender=sender, sequence=sequence, next_sequence=0, priority=priority)
 
     def best(self, count: int = 1_000) -> list[str]:
-        return [
-            entry.data.decode().strip() for entry in self.pool.ranking.best(count * (4 + FRAMING_BYTES), 1_000).entries
-        ]
+        return [entry.data.decode().strip() for entry in self.pool.ranking.best(count * (4 + FRAMING_BYTES), 1_000)]
 
 
 def test_without_attributes_the_order_is_that_of_arrival():
@@ -74,7 +72,7 @@ def test_a_pending_transaction_takes_no_room_and_holds_back_no_successor():
     rig = Rig()
     for sequence in range(3):
         rig.pay("a", sequence)
-    assert [entry.hash for entry in rig.pool.ranking.best(4 + FRAMING_BYTES, 1, {b"a0"}).entries] == [b"a1"]
+    assert [entry.hash for entry in rig.pool.ranking.best(4 + FRAMING_BYTES, 1, {b"a0"})] == [b"a1"]
 
 
 def test_only_a_higher_priority_replaces_a_transaction():
@@ -170,11 +168,11 @@ def test_a_high_priority_behind_a_low_one_evicts_nothing():
     assert list(rig.dropped) == ["a2"]
 
 
-def test_a_transaction_that_propose_has_refused_is_evicted_first():
+def test_a_transaction_that_was_set_aside_is_evicted_first():
     rig = Rig(room=2)
     rig.add("poor")
     rig.add("junk", priority=9)
-    rig.pool.refuse(rig.pool.entries[b"junk"].queue)
+    rig.pool.set_aside(rig.pool.entries[b"junk"].queue, now=0, hold_ms=1, problem="")
     rig.add("new")
     assert list(rig.dropped) == ["junk"]
 

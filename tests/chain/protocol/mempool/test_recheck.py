@@ -1,4 +1,4 @@
-"""The recheck after a block is bounded, reaches every transaction, and holds up neither blocks nor sweeps."""
+"""The recheck after a block is bounded, reaches every transaction, and holds up neither blocks nor the rotation."""
 
 from functools import partial
 
@@ -7,7 +7,8 @@ import pytest
 from bftkit.chain import Admission
 from bftkit.chain.protocol.events import Admit, Propose, Submitted
 from bftkit.chain.protocol.mempool.intake import RECHECK_BYTES
-from bftkit.chain.protocol.mempool.selector import MIN_WINDOW, RECHECK_BATCH, SWEEP_TIMEOUTS, SWEEP_WIDTH
+from bftkit.chain.protocol.mempool.recheck import RECHECK_BATCH
+from bftkit.chain.protocol.mempool.selector import MIN_WINDOW
 from bftkit.errors import EngineError
 from bftkit.testing.simulator.ledger import OMITTED
 from bftkit.testing.simulator.node import ChainNode
@@ -16,7 +17,6 @@ from tests.chain.protocol.mempool.test_selector import (
     HONEST,
     Leader,
     admit,
-    behind_heavy,
     final,
     join,
     reason,
@@ -79,45 +79,39 @@ def test_a_cancelled_recheck_is_divided_until_one_transaction_hangs_alone():
     assert [each.data for each in rig.machine.intake.pool.entries.values()] == transactions[:5] + transactions[6:]
 
 
-def with_wide_sweeps() -> Leader:
-    """Return a leader whose next sweep has its whole pool, which is stale."""
-    rig, _ = behind_heavy(3_000, filter, lambda _: TICK // 2, 6, SWEEP_TIMEOUTS * TIMEOUT)
-    rig.now += SWEEP_TIMEOUTS * TIMEOUT
-    rig.submit(b"$")
+def with_slow_recheck() -> Leader:
+    """Return a validator that is about to lead, with thousands of stale transactions, of which the honest are first."""
+
+    def slow(values):
+        rig.now += len(values) * TICK // (2 * RECHECK_BATCH)
+        return admit(values)
+
+    rig = Leader(max_payload_bytes=1 << 20)
+    rig.change_view(leader=1)
+    rig.submit(*(b"honest %d" % each for each in range(200)), *(b"dear %d" % each for each in range(2_000)))
+    rig.ledger.admit = slow
+    rig.grow()
     return rig
 
 
-def test_a_recheck_that_has_become_slow_ends_in_time_and_skips_no_sender():
-    def slow(values):
-        rig.now += len(values) * TICK // (2 * RECHECK_BATCH)
-        return usual(values)
-
-    rig = with_wide_sweeps()
-    usual, rig.ledger.admit, began, rig.outputs = rig.ledger.admit, slow, rig.now, []
-    sweep = rig.machine.intake.pool.ranking.sweep
-    before = [queue.ready(0).data for queue in sweep]
+def test_a_slow_recheck_ends_in_time_and_leaves_the_rotation_its_place():
+    rig = with_slow_recheck()
+    began = rig.now
     rig.change_view(leader=0)
     assert rig.open and rig.now - began < 3 * TICK
-    offered = {each for call in rig.of_kind(Propose) for each in call.context.transactions}
-    others = [each for each in before if each not in offered]
-    assert [queue.ready(0).data for queue in sweep][: len(others)] == others
-    assert next(iter(sweep)).ready(0).data != before[0] and len(others) > 2_000
+    first, second = rig.finish(), rig.finish()
+    assert RECHECK_BATCH <= len(first) < 1_000 and second[0].startswith(b"honest")
 
 
-def test_a_sweep_is_narrow_again_after_a_view_was_lost_during_its_recheck():
-    rig = with_wide_sweeps()
-    selector = rig.machine.intake.selector
-    selector.begin(1 << 20, leads=True, is_required=False)
-    while not selector.is_sweeping:
-        selection = selector.make(set())
-        if isinstance(selection, list):
-            rig.machine.intake.pool.recheck(selection, rig.ledger.admit([each.data for each in selection]))
-        else:
-            selection.note_contents({selection.entries[0].data})
-            selector.on_outcome(selection)
-    rig.outputs = []
-    rig.change_view(leader=0)
-    assert MIN_WINDOW < max(len(call.context.transactions) for call in rig.of_kind(Propose)) < 2 * SWEEP_WIDTH
+def test_spent_transactions_do_not_use_up_the_place_of_the_rotation():
+    def admit_unspent(values):
+        return ["spent" if each.startswith(b"honest, spent") else admit([each])[0] for each in values]
+
+    spent = (b"honest, spent %d" % each for each in range(1_000))
+    dear = (b"dear %d" % each for each in range(100))
+    rig = Leader(*spent, HONEST[0], *dear, propose=lambda context: join(context.transactions[:2]))
+    rig.ledger.admit = admit_unspent
+    assert HONEST[0] in rig.finish() + rig.finish()
 
 
 def test_a_slow_recheck_of_a_full_pool_does_not_keep_propose_from_running():
@@ -134,25 +128,6 @@ def test_a_slow_recheck_of_a_full_pool_does_not_keep_propose_from_running():
     for each in HONEST[:3]:
         submit(world, each)
         world.expect("the transaction", partial(lambda one: one in final(world), each), 5_000)
-
-
-def test_a_slow_recheck_leaves_the_sweep_a_share():
-    rig = Rig(max_payload_bytes=1 << 20)
-    rig.ledger.admit = admit
-    stop_proposing(rig)  # the test makes the selections itself
-    rig.settle(*(Submitted(b"%s %d" % (kind, each)) for kind in (b"honest", b"junk") for each in range(700)))
-    pool = rig.machine.intake.pool
-    selector = rig.machine.intake.selector
-    selector.begin(1 << 20, leads=True, is_required=False)
-    slow = selector.make(set())
-    slow.note_contents({each.data for each in slow.entries[:300]})  # so the next one has 600, and a sweep
-    rig.now += TICK
-    rig.turn()
-    assert selector.on_outcome(slow)
-    pool.on_new_state()
-    selector.begin(1 << 20, leads=True, is_required=False)
-    first_batch = selector.make(set())
-    assert sum(each.data.startswith(b"honest") for each in first_batch) == MIN_WINDOW
 
 
 def test_an_idle_node_goes_on_with_the_recheck_a_bounded_size_at_a_time():

@@ -1,5 +1,6 @@
 """No transaction that passes `admit` keeps others out of blocks, or stops a chain."""
 
+from collections import Counter
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -11,8 +12,7 @@ from bftkit import ApplicationError
 from bftkit.chain import Admission
 from bftkit.chain.formats.messages import FetchVoucher, Proposal, Transactions
 from bftkit.chain.protocol.events import Propose, Removed, Submitted, Woken
-from bftkit.chain.protocol.mempool.selector import MIN_WINDOW, SWEEP_TIMEOUTS
-from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, split
+from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, REFUSED, split
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import TICK, TIMEOUT
@@ -47,7 +47,7 @@ class Leader(Rig):
         self.settle(*map(Submitted, transactions))
 
     def perform_outputs(self, produced) -> None:
-        """Answer the calls in a loop, because a search makes many."""
+        """Answer the calls in a loop, because junk may cause many."""
         self.batches.append(produced)
         if len(self.batches) == 1:
             while self.batches:
@@ -99,6 +99,77 @@ def suspicions(world: ChainWorld) -> list[bytes]:
 
 def reason(world: ChainWorld, transaction: bytes) -> str:
     return world.nodes[1].outcomes[sha256(transaction).digest()].reason
+
+
+# --- One call for a block ---
+
+
+def calls_for_each_block(rig: Leader) -> list[int]:
+    """Make all proposed blocks final, and return how often `propose` was called for each."""
+    while rig.open:
+        rig.finish()
+    calls = Counter(call.context.height for call in rig.of_kind(Propose) if call.context.leads)
+    return [calls[height] for height in range(1, rig.height + 1)]
+
+
+@pytest.mark.parametrize(
+    ("junk", "propose"),
+    [
+        (b"valid", None),
+        (b"valid", lambda context: join(context.transactions[:7])),
+        (OMITTED, None),
+        (REFUSED, None),
+    ],
+    ids=["takes all", "runs out of gas", "skips", "refuses"],
+)
+def test_propose_is_called_once_for_a_block(junk, propose):
+    transactions = [b"honest %d" % each if each % 9 else junk + b" %d" % each for each in range(180)]
+    rig = Leader(*transactions, propose=propose)
+    calls = calls_for_each_block(rig)
+    assert len(calls) >= 4 and set(calls) == {1}
+    assert {each for each in transactions if each.startswith(b"honest")} <= set(rig.final)
+
+
+# --- Refusals by name ---
+
+
+def refuse_and_raise(context):
+    for each in context.transactions:
+        if each.startswith(REFUSED):
+            context.refuse(each, "no block can take it")
+            raise ApplicationError("it is bad")
+    return join(context.transactions)
+
+
+@pytest.mark.parametrize("propose", [None, refuse_and_raise], ids=["goes on", "raises"])
+def test_a_refused_transaction_leaves_at_once_and_its_submitter_learns_why(propose):
+    junk = [(REFUSED + b"%d" % each).ljust(490) for each in range(20)]
+    rig = Leader(*junk, *HONEST, propose=propose)
+    assert {rig.outcome(each).reason for each in junk} == {"no block can take it"}
+    assert rig.finish() == HONEST
+    rig.settle(rig.message(1, Transactions(0, (junk[0],))))
+    assert not rig.machine.intake.pool.entries and not rig.open
+
+
+def test_refused_transactions_make_no_block_and_depose_no_leader():
+    def always_a_payload(usual, context):
+        return usual(context) or (b"" if context.transactions else None)
+
+    world = world_with()
+    for node in world.nodes:
+        node.ledger.propose = partial(always_a_payload, node.ledger.propose)
+    submit(world, REFUSED)
+    world.run(3_000)
+    assert (world.checks.height, suspicions(world), reason(world, REFUSED)) == (0, [], "no block can take it")
+
+
+def test_a_refused_transaction_that_the_payload_has_nevertheless_becomes_final():
+    def propose(context):
+        context.refuse(HONEST[0], "on second thought, it fits")
+        return join(context.transactions)
+
+    rig = Leader(HONEST[0], propose=propose)
+    assert rig.finish() == HONEST[:1] and rig.outcome(HONEST[0]).height == 1
 
 
 # --- Omissions ---
@@ -166,26 +237,20 @@ def test_a_limit_on_gas_neither_drops_nor_reorders(most):
     assert rig.final == transactions
 
 
-def test_all_calls_for_one_block_have_its_time():
-    def propose(context):
-        rig.now += 1
-        return join(context.transactions[:1])
-
-    rig = Leader()
-    rig.change_view(leader=1)
-    rig.submit(*HONEST)
-    rig.ledger.propose, rig.outputs = propose, []
-    rig.change_view(leader=0)
-    times = [call.context.time_ms for call in rig.of_kind(Propose)]
-    assert len(times) > 2 and set(times) == {rig.open[0].time_ms}
+def test_under_a_limit_on_gas_the_rotation_takes_one_place_in_every_other_block():
+    dear = [b"dear %d" % number for number in range(57)]
+    rig = Leader(*HONEST, *dear, propose=lambda context: join(context.transactions[:10]))
+    blocks = [rig.finish() for _ in range(6)]
+    assert [each for block in blocks for each in block if each not in HONEST] == dear
+    assert [block[0] for block in blocks[1::2]] == HONEST[:3]
 
 
 def paying(rig: Leader, blocks: int, attack) -> list[list[bytes]]:
-    """Return some blocks. The attacker's transactions for each one and an honest one arrive before its first offer."""
+    """Return some blocks. Before each, the attacker's transactions arrive, and the next honest one if there is any."""
     made = []
     rig.change_view(leader=1)
     for number in range(blocks):
-        rig.submit(*attack(number), HONEST[number])
+        rig.submit(*attack(number), *HONEST[number : number + 1])
         rig.change_view(leader=0)
         rig.wait(50)
         rig.change_view(leader=1)
@@ -238,8 +303,26 @@ def test_junk_behind_a_paying_transaction_clogs_nothing(junk, length):
     rig, junks = Leader(), [(junk + b"%d" % each).ljust(length) for each in range(200)]
     usual, rig.ledger.propose = rig.ledger.propose, propose
     rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
-    blocks = paying(rig, 4, lambda number: [b"$%d" % number, *junks * (number == 0)])
-    assert all({b"$%d" % number, HONEST[number]} == set(block) for number, block in enumerate(blocks))
+    paying(rig, 5, lambda number: [b"$%d" % number, *junks * (number == 0)])
+    assert set(rig.final) == {*HONEST[:5], *(b"$%d" % number for number in range(5))}
+
+
+@pytest.mark.parametrize("fault", ["skips", "stops", "gives up", "raises", "refused"])
+def test_a_stream_of_junk_behind_paying_transactions_starves_nothing(fault):
+    def propose(context):
+        good = [each for each in context.transactions if not each.startswith(b"junk")]
+        if len(good) == len(context.transactions) or fault == "refused":
+            return join(context.transactions)
+        if fault == "raises":
+            raise ApplicationError("it is bad")
+        before = takewhile(good.__contains__, context.transactions)
+        return {"skips": join(good), "stops": join(before), "gives up": None}[fault]
+
+    rig = Leader(propose=propose)
+    rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
+    rig.ledger.accepts = lambda block: b"junk" not in block.payload
+    paying(rig, 8, lambda block: [b"$%d" % block, *(b"junk %d %d" % (block, each) for each in range(40))])
+    assert set(HONEST[:3]) <= set(rig.final)
 
 
 @pytest.mark.parametrize(("limit", "number", "call_ms"), [(filter, 250, 0), (takewhile, 3, 0), (takewhile, 3, TICK)])
@@ -257,24 +340,7 @@ def test_transactions_that_are_good_only_alone_go_round(limit, number, call_ms):
     assert HONEST[0] in rig.final
 
 
-@pytest.mark.parametrize("call_ms", [0, TICK])
-def test_the_sweeps_cover_the_pool_in_time_although_this_node_seldom_leads(call_ms):
-    def propose(context):
-        rig.now += call_ms
-        return join(each for each in context.transactions if each == context.transactions[0] or each not in heavy)
-
-    def attack(number):
-        rig.now += SWEEP_TIMEOUTS * TIMEOUT // 2
-        return [b"$%d" % number, *heavy * (number == 0)]
-
-    rig, heavy = Leader(max_payload_bytes=100_000), [b"heavy %d" % each for each in range(500)]
-    rig.ledger.propose = propose
-    rig.ledger.admit = lambda values: [Admission(priority=(each[0] == 36) + (each not in HONEST)) for each in values]
-    paying(rig, 5, attack)
-    assert HONEST[1] in rig.final
-
-
-def behind_heavy(number: int, limit, cost, blocks: int, pause_ms: int) -> tuple[Leader, list[int]]:
+def behind_heavy(number: int, limit, cost, blocks: int, pause_ms: int = 0) -> tuple[Leader, list[int]]:
     """Return a leader that has made some blocks, and the time that `propose` has taken for each."""
 
     def propose(context):
@@ -295,54 +361,36 @@ def behind_heavy(number: int, limit, cost, blocks: int, pause_ms: int) -> tuple[
     return rig, spent[1:]
 
 
-@pytest.mark.parametrize("call_ms", [TICK // 2, TICK])
-def test_a_slow_propose_gets_wide_sweeps(call_ms):
-    rig, _ = behind_heavy(3_000, filter, lambda _: call_ms, 7, SWEEP_TIMEOUTS * TIMEOUT // 2)
+@pytest.mark.parametrize(("number", "call_ms"), [(500, 0), (500, TICK), (3_000, TICK // 2), (3_000, TICK)])
+def test_a_propose_that_skips_gets_low_priorities_too_although_this_node_seldom_leads(number, call_ms):
+    rig, _ = behind_heavy(number, filter, lambda _: call_ms, 5, pause_ms=32 * TIMEOUT)
     assert HONEST[1] in rig.final
 
 
-def test_a_sweep_is_no_wider_than_the_time_allows():
-    _, spent = behind_heavy(6_000, filter, lambda offered: len(offered) * TICK // 600, 5, SWEEP_TIMEOUTS * TIMEOUT // 2)
-    assert max(spent[2:]) < 3 * TICK
+def test_a_propose_that_takes_few_transactions_gets_few():
+    _, spent = behind_heavy(6_000, filter, lambda offered: len(offered) * TICK // 600, 5, pause_ms=32 * TIMEOUT)
+    assert max(spent[2:]) < TICK
 
 
 @pytest.mark.parametrize("call_ms", [0, 1])
-def test_the_probes_cover_the_pool_in_time_if_propose_stops_at_what_does_not_fit(call_ms):
-    rig, _ = behind_heavy(300, takewhile, lambda _: call_ms, 4, SWEEP_TIMEOUTS * TIMEOUT // 2)
-    assert HONEST[0] in rig.final
+def test_if_propose_stops_at_what_does_not_fit_each_earlier_transaction_costs_two_blocks(call_ms):
+    rig, spent = behind_heavy(20, takewhile, lambda _: call_ms, 2 * (20 + 1))
+    assert HONEST[0] in rig.final and set(spent) == {call_ms}
 
 
-def test_probes_that_add_nothing_take_an_eighth_of_the_time():
-    _, spent = behind_heavy(3_000, takewhile, lambda _: 5, 6, 400)
-    assert 400 // 8 <= max(spent) <= 100
-
-
-def test_a_sender_that_a_sweep_has_found_gets_all_its_transactions_into_the_block():
+@pytest.mark.parametrize("call_ms", [0, TICK])
+def test_a_sender_behind_junk_gets_all_its_transactions_into_few_blocks(call_ms):
     def place(each):
         return Admission(sender=each[:6] if each in HONEST else None, priority=(each[0] == 36) + (each not in HONEST))
 
     def propose(context):
-        return join(each for each in context.transactions if each == context.transactions[0] or each not in heavy)
-
-    rig, heavy = Leader(max_payload_bytes=100_000), [b"heavy %d" % each for each in range(100)]
-    rig.ledger.admit, rig.ledger.propose = lambda values: list(map(place, values)), propose
-    blocks = paying(rig, 4, lambda number: [b"$%d" % number, *(heavy, HONEST[1:], [], [])[number]])
-    assert any(block[1:] == HONEST[1:] for block in blocks)
-
-
-def test_a_sender_that_a_slow_search_has_found_gets_a_transaction_into_each_block():
-    def place(each):
-        return Admission(sender=each[:6] if each in HONEST else None, priority=(each[0] == 36) + (each not in HONEST))
-
-    def propose(context):
-        rig.now += TICK
+        rig.now += call_ms
         return join(each for each in context.transactions if each.startswith((b"$", b"honest")))
 
     rig, junk = Leader(max_payload_bytes=100_000), [b"junk %d" % each for each in range(300)]
     rig.ledger.admit, rig.ledger.propose = lambda values: list(map(place, values)), propose
-    blocks = paying(rig, 9, lambda number: [b"$%d" % number, *{0: junk, 1: HONEST[1:]}.get(number, [])])
-    has_honest = [len(block) > 1 for block in blocks[1:]]
-    assert has_honest == sorted(has_honest) and sum(has_honest) >= 3
+    blocks = paying(rig, 4, lambda number: [b"$%d" % number, *{0: junk, 1: HONEST[1:]}.get(number, [])])
+    assert any(block[1:] == HONEST[1:] for block in blocks)
 
 
 def test_long_transactions_that_do_not_fit_hide_no_short_one():
@@ -352,7 +400,7 @@ def test_long_transactions_that_do_not_fit_hide_no_short_one():
     assert HONEST[0] in rig.final
 
 
-def test_a_sweep_gives_the_gas_to_the_highest_priority():
+def test_the_leftover_gas_goes_to_the_highest_priority():
     """Besides the paying transaction, a block has gas for one more, but never for a heavy one."""
 
     def propose(context):
@@ -387,31 +435,12 @@ def with_gas(limit, **kinds: tuple[int, int]) -> Leader:
     return rig
 
 
-def test_a_decoy_that_has_kept_the_gas_from_a_sweep_stays_in_the_block():
-    rig = with_gas(filter, bait=(5, 1), heavy=(4, 100), tiny=(3, 1), decoy=(2, 99), honest=(1, 1))
-    rig.change_view(leader=1)
-    heavy = [b"heavy %d" % each for each in range(400)]
-    rig.submit(*heavy)
-    paying(rig, 1, lambda _: [b"bait"])  # the selections shrink
-    rig.submit(b"bait 2", b"decoy", HONEST[1], b"tiny")
-    pool = rig.machine.intake.pool
-    queues = {each.data: each.queue for each in pool.entries.values()}
-    for each in (b"tiny", *heavy[-MIN_WINDOW:], HONEST[1], b"decoy"):  # the first sweep ends before the tiny one
-        pool.ranking.sweep.move_to_end(queues[each], last=False)
-    rig.change_view(leader=0)
-    assert any(b"tiny" in call.context.transactions for call in rig.of_kind(Propose))
-    assert {b"decoy", HONEST[1]} & set(rig.finish())
-
-
-def test_a_sender_does_not_lose_its_probe_to_a_decoy_at_which_propose_stops():
-    rig = with_gas(takewhile, bait=(5, 1), tiny=(3, 1), decoy=(2, 100), honest=(1, 1))
-    rig.change_view(leader=1)
-    rig.submit(HONEST[0], b"decoy", b"tiny", b"bait")
-    rig.ledger.propose, usual = lambda context: next(calls, usual)(context), rig.ledger.propose
-    calls = iter([lambda _: b"bait"])  # as if the first selection had stopped at better ones
-    rig.change_view(leader=0)
-    probe = b"bait", b"tiny", HONEST[0]
-    assert rig.finish() == list(probe) and probe in [call.context.transactions for call in rig.of_kind(Propose)]
+@pytest.mark.parametrize("limit", [filter, takewhile])
+@pytest.mark.parametrize("decoy_gas", [99, 100])
+def test_a_stream_of_decoys_does_not_keep_the_gas_from_the_rotation(limit, decoy_gas):
+    rig = with_gas(limit, bait=(5, 1), tiny=(3, 1), decoy=(2, decoy_gas), honest=(1, 1))
+    paying(rig, 4, lambda number: [b"%s %d" % (kind, number) for kind in (b"bait", b"tiny", b"decoy")])
+    assert HONEST[0] in rig.final
 
 
 def test_a_later_transaction_of_its_sender_ends_no_hold():
@@ -457,7 +486,7 @@ def test_an_omitted_transaction_is_selected_again(cause):
 def test_an_omitted_transaction_is_selected_ever_less_often():
     rig = Leader(*((OMITTED + each).ljust(400) for each in HONEST[:3]))
     rig.wait(16 * TIMEOUT)
-    assert sum(HONEST[0] in b"".join(call.context.transactions) for call in rig.of_kind(Propose)) <= 8
+    assert sum(HONEST[0] in b"".join(call.context.transactions) for call in rig.of_kind(Propose)) <= 12
 
 
 # --- Failures ---
@@ -519,13 +548,13 @@ def test_a_fault_of_the_application_is_blamed_on_no_transaction():
     assert rig.finish() == HONEST
 
 
-def test_transactions_that_have_failed_for_a_while_fill_one_block_afterwards():
+def test_transactions_that_have_failed_for_a_while_fill_ever_longer_blocks_afterwards():
     rig = Leader()
     rig.ledger.accepts = lambda block: False
     rig.submit(*HONEST)
     rig.ledger.accepts = lambda block: True
     rig.wait(2 * TICK)
-    assert rig.finish() == HONEST
+    assert [rig.finish() for _ in range(4)] == [HONEST[:1], HONEST[1:3], HONEST[3:7], HONEST[7:]]
 
 
 def test_a_poisonous_transaction_is_found_although_a_later_selection_fails_first():
@@ -534,7 +563,7 @@ def test_a_poisonous_transaction_is_found_although_a_later_selection_fails_first
     poison(rig.ledger, "refused")
     rig.ledger.propose = lambda context: join(each for each in context.transactions if each != OMITTED)
     rig.change_view(leader=0)
-    assert sorted(rig.finish()) == HONEST
+    assert rig.finish() + rig.finish() == HONEST
 
 
 def test_many_poisonous_transactions_cost_about_one_call_each():
@@ -542,7 +571,7 @@ def test_many_poisonous_transactions_cost_about_one_call_each():
     assert len(rig.of_kind(Propose)) < 260 and rig.finish()[0] == HONEST[0]
 
 
-def test_a_stream_of_poisonous_transactions_that_outruns_the_search_starves_nothing():
+def test_a_stream_of_poisonous_transactions_that_outruns_the_rotation_starves_nothing():
     def slow(context):
         rig.now += TICK // 50
         return propose(context)
@@ -556,7 +585,7 @@ def test_a_stream_of_poisonous_transactions_that_outruns_the_search_starves_noth
     assert set(HONEST) <= set(rig.final)
 
 
-def test_a_long_search_does_not_hold_up_a_required_block():
+def test_much_junk_does_not_hold_up_a_required_block():
     def slow(context):
         rig.now += TICK // 4
         return "text" if context.transactions else None
@@ -632,6 +661,17 @@ def test_a_transaction_for_which_propose_hangs_stops_no_chain(rules):
         node.__class__ = Node
     submit(world, b"bad", *HONEST)
     expect_honest(world, 15_000)
+
+
+def test_transactions_that_a_block_has_not_applied_pause_and_then_return_together():
+    rig = Leader(*HONEST)
+    execute = rig.ledger.execute
+    rig.ledger.execute = lambda block: replace(execute(block), unapplied=split(block.payload))
+    rig.decide(block := rig.open[0])
+    rig.cast(block, 1, 2)
+    assert rig.height == 1 and not rig.open
+    rig.wait(2 * TICK)
+    assert split(rig.open[0].payload) == HONEST
 
 
 def test_the_blocks_of_another_leader_teach_nothing():

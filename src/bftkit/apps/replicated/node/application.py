@@ -114,9 +114,9 @@ class ClassApplication:
             return None if _has_verdict(context.pending) else b""
         for data in context.transactions:
             share = state.share_of(transaction := decode(data))
-            if self._state.privacy_refusal(transaction.calls, state):
-                continue  # an upgrade has made the part private since the admission
-            if calls[share] + len(transaction.calls) <= state.charter.limits.max_calls_per_block:
+            if private := self._state.privacy_refusal(transaction.calls, state):
+                context.refuse(data, str(private))  # an upgrade has made the part private since the admission
+            elif calls[share] + len(transaction.calls) <= state.charter.limits.max_calls_per_block:
                 calls[share] += len(transaction.calls)
                 chosen.append(data)
         # If a pending block runs the timer, only its execution shows when the next timer is due.

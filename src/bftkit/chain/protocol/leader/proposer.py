@@ -5,12 +5,14 @@ been silent for a tick, to learn whether a block is due (`demand.py`), and disca
 
 A leader's block passes through these phases. Each ends early if the view, the leader or the parent changes::
 
-    Idle -> Calling -> [OnTrial] -> [AwaitingSignature] -> Drafted -> Idle
+    Idle -> Calling -> [AwaitingSignature] -> Drafted -> Idle
 
-A call that yields no acceptable block costs at most the view. The mempool learns each outcome, and selects again.
+Another validator's payload passes through `Calling` and perhaps `OnTrial`. `propose` is called again for the same block
+only if a call yields no acceptable one, and the mempool has other transactions to select. That costs at most the view.
 """
 
 from dataclasses import dataclass, field
+from hashlib import sha256
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -60,14 +62,6 @@ def _place_of(ordering: Ordering) -> _Place:
     return _Place(ordering.epoch, ordering.view, ordering.leader, ordering.parent_hash)
 
 
-class _Search(Struct, frozen=True):
-    """The calls of `propose` for one block. The mempool may need several."""
-
-    place: _Place
-    time_ms: int
-    """The block's time. It is the same in all calls, so an application can reuse its work."""
-
-
 @dataclass(slots=True)
 class _Attempt:
     """A call of `propose`, and what has become of it."""
@@ -93,7 +87,7 @@ class Calling(NamedTuple):
 
 
 class OnTrial(NamedTuple):
-    """The mempool suspects a transaction, so `validate` must judge the block before anything follows from it."""
+    """`validate` judges the payload of a validator that does not lead, before that counts as work."""
 
     attempt: _Attempt
     block: Block
@@ -149,7 +143,8 @@ class Proposer:
         self._gathering = gathering
         self._deliveries = deliveries
         self._phase: Phase = _IDLE
-        self._search: _Search | None = None
+        self._begun: _Place | None = None
+        """The block for which the calls have begun, and not ended."""
         self._published: dict[bytes, _Attempt] = {}
         """This leader's blocks that are not ordered, by their hashes."""
         self.is_resuming: bool = state.height >= self._settings.genesis.initial_height
@@ -285,20 +280,18 @@ class Proposer:
         is_required: bool,
     ) -> Propose | Admit:
         place = _place_of(ordering)
-        chain_time_ms = self._peers.time_ms()
         wanted_bytes = self._watchdog.size.wanted_bytes(state)
-        if self._search is None or self._search.place != place:
-            self._search = _Search(place, chain_time_ms)
+        if self._begun != place:
+            self._begun = place
             self._demand.on_first_call()
             if self._mempool is not None:
                 self._mempool.intake.selector.begin(wanted_bytes, leads=ordering.is_leading, is_required=is_required)
         selection = Selection() if self._mempool is None else self._mempool.intake.select(pending)
         if isinstance(selection, Admit):
             return selection
-        oldest_time_ms = chain_time_ms - self._settings.timeout_ms  # a search may have paused
         context = ProposalContext(
             height=state.height + len(ancestors) + 1,
-            time_ms=max(self._search.time_ms, oldest_time_ms, state.earliest_time_ms(ancestors)),
+            time_ms=max(self._peers.time_ms(), state.earliest_time_ms(ancestors)),
             proposer=self._settings.key,
             last_certificate=self._votes.last_certificate(),
             evidence=self._evidence.for_block(ancestors),
@@ -354,9 +347,10 @@ class Proposer:
         self._phase = _IDLE
         if error is not None and isinstance(error.__cause__, NotReady):
             self._retry_after(self._settings.tick_ms)
-            self._search = None
+            self._begun = None
             return
         contents = str(error) if error else self._contents(attempt, payload)
+        self._drop_refused(attempt.context, contents if isinstance(contents, set) else set())
         if isinstance(contents, str):
             self._outputs.report("proposal-failed", contents)
             self._fail(attempt, contents)
@@ -365,10 +359,17 @@ class Proposer:
             return
         attempt.payload = payload if isinstance(payload, bytes) else None
         attempt.selection.note_contents(contents)
-        if attempt.selection.taken and attempt.selection.needs_verdict:
+        if self._mempool is not None and self._mempool.intake.selector.needs_verdict(attempt.selection):
             self._phase = OnTrial(attempt, self._block(state, epoch.ordering, attempt))
         else:
             self._conclude(state, epoch, attempt)
+
+    def _drop_refused(self, context: ProposalContext, contents: set[bytes]) -> None:
+        """Drop the transactions that `propose` has refused by name, unless its payload has them after all."""
+        if self._mempool is not None:
+            for transaction, reason in list(context.refused.items()):
+                if transaction not in contents:
+                    self._mempool.intake.remove([sha256(transaction).digest()], reason)
 
     def _contents(self, attempt: _Attempt, payload: object) -> set[bytes] | str | None:
         """Return the transactions in what `propose` has returned, or why that is unusable."""
@@ -395,10 +396,10 @@ class Proposer:
             self._conclude(state, epoch, attempt)
 
     def _conclude(self, state: ChainState, epoch: Epoch, attempt: _Attempt) -> None:
-        """Go on with the search, or use its payload."""
+        """Use the payload, unless the mempool has another selection for this block."""
         selector = self._mempool.intake.selector if self._mempool else None
         if selector is not None and not selector.on_outcome(attempt.selection):
-            return  # the next call comes before the pool admits anything, so no stream keeps ahead of the search
+            return  # the next call comes before the pool admits anything, so no stream of junk keeps ahead of it
         if attempt.payload is not None or attempt.context.required:
             self._note_work(epoch.ordering, attempt.selection.taken)
             if attempt.context.leads:
@@ -408,7 +409,7 @@ class Proposer:
             self._retry_after(1)  # the other calls come first
         else:
             self._demand.on_no_work()
-        self._search = None
+        self._begun = None
 
     def _fail(self, attempt: _Attempt, problem: str) -> None:
         """Try again: at once with other transactions, or else after a tick."""
@@ -417,14 +418,14 @@ class Proposer:
             self._retry_after(0)
         else:
             self._retry_after(self._settings.tick_ms)
-            self._search = None
+            self._begun = None
 
     def _retry_after(self, delay_ms: int) -> None:
         self._retry_at = self._clock.now + delay_ms
         self._demand.ask_again_at(self._retry_at)
 
     def _lose_view(self, attempt: _Attempt, problem: str) -> None:
-        self._search = None
+        self._begun = None
         if self._mempool is not None:
             self._mempool.intake.selector.on_lost_view(attempt.selection, problem)
 
@@ -478,7 +479,7 @@ class Proposer:
             attempt, block = self._phase
             self._phase = _IDLE
             if self._context.signing.has_failed and self._clock.now >= attempt.started_at + self._settings.timeout_ms:
-                self._search = None
+                self._begun = None
             elif not self._is_obsolete(attempt, epoch):
                 self._sign(epoch, attempt, block)
 
@@ -505,10 +506,10 @@ class Proposer:
 
     def _on_published(self, attempt: _Attempt, block_hash: bytes, built_at: int) -> None:
         self._published[block_hash] = attempt
-        self._search = None
+        self._begun = None
         self._demand.on_published(built_at)
         if self._mempool is not None:
-            self._mempool.intake.selector.on_published()
+            self._mempool.intake.selector.on_published(attempt.selection)
 
     def on_doubt(self, peer: bytes, block_hash: bytes) -> None:
         """Note that a validator has asked who accepts a block, which it does only if it does not."""

@@ -8,7 +8,8 @@ The way of a transaction:
 * `pool.py`, `entry.py`: the admitted transactions and their eviction; one transaction, and the queue of its sender.
 * `ranking.py`: the orders in which the senders are selected.
 * `gossip.py`, `audience.py`: the exchange of transactions with peers; which of them need it.
-* `selector.py`, `selection.py`: the search for a block; what one call of `propose` gets.
+* `selector.py`, `selection.py`: which transactions `propose` gets next; one call's transactions and outcome.
+* `filler.py`, `recheck.py`: how many of them fit into a payload; their stateful check after a block.
 * `payloads.py`: which transactions a block contains.
 * `outcomes.py`: the transactions that have left, and what their submitters are told.
 

@@ -22,7 +22,7 @@ class Rank(NamedTuple):
     """An entry's place in the order of eviction. The worst entry has the lowest."""
 
     is_usable: bool
-    """Whether it is ready, and `propose` has not refused its sender."""
+    """Whether it is ready, and its sender has not been set aside for it."""
     floor: int
     negated_arrival: int
     entry: Entry
@@ -31,6 +31,7 @@ class Rank(NamedTuple):
 class Ticket(NamedTuple):
     """An entry's place in the order of selection. The best entry has the lowest."""
 
+    is_held: bool
     negated_priority: int
     arrival: int
     queue: SenderQueue
@@ -116,7 +117,7 @@ class Entry:
 
     def rank(self) -> Rank:
         """Return its place in the order of eviction, as of now."""
-        return Rank(self.is_ready and self.queue.refused_in is None, self.floor, -self.arrival, self)
+        return Rank(self.is_ready and not self.queue.hold_ms, self.floor, -self.arrival, self)
 
 
 @dataclass(slots=True, eq=False)
@@ -135,14 +136,22 @@ class SenderQueue:
     gap: int = 0
     """The first missing sequence number from `expected` on."""
     ticket: Ticket | None = None
-    """The place of the first entry, unless that is not ready, is held back or has failed."""
-    refused_in: int | None = None
-    """The version of the state in which `propose` has refused the first entry, and not because of another."""
-    hold_ms: int = 0
-    """The length of the last hold."""
+    """The place of the first entry, unless that is not ready, is excluded or has failed."""
     held_until: int | None = None
+    is_set_aside: bool = False
+    """Whether the hold also keeps the sender out of the rotation."""
+    is_excluded: bool = False
+    """Whether the hold keeps the sender out of all selections."""
+    hold_ms: int = 0
+    """For how long the sender was last set aside, or 0 if that has not happened to its first entry."""
     problem: str = ""
-    """Why the selection that has caused the hold has failed, or nothing after an omission."""
+    """Why the selection for which it was set aside has failed, or nothing after an omission."""
+
+    def end_hold(self) -> None:
+        """Note that the sender is not held back."""
+        self.held_until = None
+        self.is_set_aside = False
+        self.is_excluded = False
 
     def ready(self, index: int) -> Entry | None:
         """Return the entry with an index, if there is one and it is ready."""

@@ -159,7 +159,9 @@ class Gossip:
         self._next_repeat_at = now + timeout_ms
         overdue: list[Entry] = []
         room = self._room(len(list(filter(self._audience.include, self._links))))
-        for entry in self._pool.ranking.best(self._pool.max_payload_bytes, MAX_TRANSACTIONS).entries:
+        for entry in self._pool.ranking.best(self._pool.max_payload_bytes, MAX_TRANSACTIONS):
+            if entry.queue.held_until is not None:
+                break  # `propose` omits it, and all that follow
             age_ms = entry.repeated_at - entry.admitted_at
             interval_ms = min(max(age_ms, RESEND_TIMEOUTS * timeout_ms), REPEAT_TIMEOUTS * timeout_ms)
             is_due = now >= entry.repeated_at + interval_ms

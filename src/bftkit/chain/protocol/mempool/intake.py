@@ -60,7 +60,7 @@ class Intake:
         self.pool: Pool = Pool(self._own, rules.max_bytes, rules.max_per_sender, self.outcomes.on_dropped)
         self._entrance = Entrance(context)
         self._report_at = self._clock.now
-        self.selector: Selector = Selector(context, self.pool)
+        self.selector: Selector = Selector(context, self.pool, searches=rules.searches)
         self.payloads: Payloads = Payloads(context.outputs, rules.split)
         self._forgotten: list[bytes] = []
         """The executed transactions that may be submitted again after the commit."""
@@ -356,7 +356,7 @@ class Intake:
             self._rechecks = self._rules.rechecks
             self._continued_in = pool.version
         self._ticked_version = pool.version
-        pool.ranking.end_holds(self._clock.now, needs_probe=self._rules.searches)
+        pool.ranking.end_holds(self._clock.now)
         return self._take_openings() or is_limit_lowered
 
     def _drop_expired(self) -> None:
@@ -391,4 +391,4 @@ def _obstacle(entry: Entry) -> str:
         return "an earlier sequence number of its sender has not arrived"
     if entry.queue.problem:
         return f"a block with it has failed: {entry.queue.problem}"
-    return "no leader has proposed it" if entry.queue.refused_in is None else "propose omits it"
+    return "propose omits it" if entry.queue.hold_ms else "no leader has proposed it"

@@ -1,7 +1,7 @@
 """The admitted transactions: their limits, which of them leave a full pool, and which need a recheck.
 
 A transaction is *ready* unless a lower sequence number of its sender is missing. The worst transaction is one that is
-not ready or that `propose` has refused, then one with the lowest priority up to it in its sender's order, then one from
+not ready or that has been set aside, then one with the lowest priority up to it in its sender's order, then one from
 the largest source, and then the newest. A source that exceeds its share loses its worst transaction, which then counts
 against the next peer that has sent it, if there is one. So a peer gains nothing by sending a transaction first.
 
@@ -14,7 +14,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
-from itertools import islice
+from itertools import islice, takewhile
 from operator import attrgetter
 
 import msgspec
@@ -252,11 +252,11 @@ class Pool:
         if reason:
             self._on_dropped(entry.hash, reason)
 
-    def refuse(self, queue: SenderQueue) -> None:
-        """Take a sender out of the rotation, and evict its transactions first."""
-        was_refused = queue.refused_in is not None
-        self.ranking.refuse(queue, self.version)
-        if not was_refused:
+    def set_aside(self, queue: SenderQueue, now: int, hold_ms: int, problem: str) -> None:
+        """Take a sender out of the rotation for a while, and evict its transactions first."""
+        is_first_time = not queue.hold_ms
+        self.ranking.set_aside(queue, now, hold_ms, problem)
+        if is_first_time:
             for entry in queue.entries.values():
                 self._rank_again(entry)
 
@@ -281,6 +281,10 @@ class Pool:
             entries.append(entry)
             size -= entry.size
         return entries
+
+    def fresh(self) -> list[Entry]:
+        """Return the entries that have been checked since the last block, in the order of their checks."""
+        return list(takewhile(lambda entry: entry.checked_in == self.version, reversed(self._checks)))[::-1]
 
     def recheck(self, entries: list[Entry], admissions: list[Admission | str]) -> None:
         """Apply the verdicts of the stateful check after a block: a new place, or the reason for a refusal."""
