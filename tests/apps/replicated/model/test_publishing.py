@@ -74,7 +74,7 @@ def test_no_mempool_proposer_or_validator_takes_a_private_call():
         chain.signed(chain.new_call(encode_call(GuestBook.sign)), account=""),
     ):
         assert "private part" in chain.refusal(data)
-        assert chain.proposed([data]) is None
+        assert chain.proposed([data]) is None and "private part" in chain.refused[data]
         assert not chain.accepts(data)
         assert isinstance(chain.outcomes(data)[-1], TransactionRejected)
     assert chain.accepts(chain.signed(allowed))

@@ -64,7 +64,10 @@ class Blocks:
 
     def context(self, offered=(), pending=()):
         height = self.state.executed.position.height + 1
-        return SimpleNamespace(transactions=offered, pending=pending, height=height, time_ms=self.now_ms)
+        self.refused = {}
+        return SimpleNamespace(
+            transactions=offered, pending=pending, height=height, time_ms=self.now_ms, refuse=self.refused.__setitem__
+        )
 
     def proposed(self, offered=(), *pending):
         payload = self.application.propose(self.context(offered, pending))
