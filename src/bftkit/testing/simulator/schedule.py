@@ -38,7 +38,7 @@ from bftkit.testing.simulator.checks import INVALID
 from bftkit.testing.simulator.clock import BEGINNING_MS
 from bftkit.testing.simulator.engine_checks import EngineChecks
 from bftkit.testing.simulator.journal import Journal
-from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, SNAPSHOT_INTERVAL
+from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, REFUSED, SNAPSHOT_INTERVAL
 from bftkit.testing.simulator.link_faults import LinkFaults
 from bftkit.testing.simulator.lost_data import DataLoss
 from bftkit.testing.simulator.node import ChainNode
@@ -64,8 +64,8 @@ IDLE_MS = 2 * TIMEOUT_MS
 _ADMISSION_MS = 50
 """More than a mempool needs to check a transaction once the faults have ended. Until then it does not hold it."""
 
-_UNUSABLE = OMITTED, POISONOUS
-"""The starts of the transactions that stay in the pools until they expire."""
+_UNUSABLE = OMITTED, POISONOUS, REFUSED
+"""The starts of the transactions that no block takes, and that may stay in some pools until they expire."""
 
 OUTAGE_STEPS = 24
 """How often the timers fire during a fault that lasts minutes."""
