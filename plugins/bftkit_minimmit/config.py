@@ -7,7 +7,7 @@ import msgspec
 
 from bftkit.core.quorum import FaultModel, Quorum
 
-FAULT_BOUND = Fraction(1, 5)
+FAULT_BOUND: Fraction = Fraction(1, 5)
 """Faulty members must hold less than this share of the power: n ≥ 5f + 1."""
 
 

@@ -79,7 +79,7 @@ class MinimmitEngine:
     def __init__(self, context: EngineContext, stable: Checkpoint, records: Sequence[Saved]) -> None:
         if not context.is_decided:
             check_group(context.quorum)
-        self.state = restore(context, stable, records)
+        self.state: State = restore(context, stable, records)
         """The engine's protocol state."""
 
     @property
@@ -151,7 +151,7 @@ class MinimmitEngine:
         return tuple(range(self.state.context.members)) if tally is None else tally.missing(block)
 
 
-SPEC = EngineSpec(
+SPEC: EngineSpec = EngineSpec(
     name="minimmit",
     version="1",
     fault_model=FaultModel.BYZANTINE,

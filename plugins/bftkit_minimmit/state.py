@@ -18,9 +18,10 @@ from bftkit.core.chained_block import GENESIS_QC, MAX_LINKS, ChainedBlock, block
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import MemberIndex
 from bftkit.core.log import BlockRef
+from bftkit.core.quorum import Quorum
 from bftkit.core.votes import CertificateCollector
 
-MAX_VIEWS = MAX_LINKS
+MAX_VIEWS: int = MAX_LINKS
 """How many views may follow the newest finalization. The back-off keeps a group from getting that far."""
 
 VIEWS_AHEAD = 16
@@ -53,17 +54,17 @@ class State:
     """The state of one member, which only the functions of this package change."""
 
     def __init__(self, context: EngineContext, stable: int) -> None:
-        self.context = context
-        self.quorum = context.quorum
-        self.stable = stable
+        self.context: EngineContext = context
+        self.quorum: Quorum = context.quorum
+        self.stable: int = stable
         """The height of the stable checkpoint."""
-        self.now = 0
-        self.view = 1
-        self.current = ViewState(0)
-        self.tree = BlockTree()
+        self.now: int = 0
+        self.view: int = 1
+        self.current: ViewState = ViewState(0)
+        self.tree: BlockTree = BlockTree()
         """The blocks that are notarized, or for which this member has voted."""
 
-        self.finalization = GENESIS_QC
+        self.finalization: QuorumCertificate = GENESIS_QC
         """The newest block with the votes of n - f."""
         self.notarizations: dict[int, QuorumCertificate] = {0: GENESIS_QC}
         """For each view, the first block that is known to have the votes of 2f + 1."""
@@ -77,15 +78,15 @@ class State:
         """The id of the block for which this member has voted, in each view."""
         self.nullified: set[int] = set()
         """The views that this member has voted to skip."""
-        self.closed_view = 0
+        self.closed_view: int = 0
         """The highest view that is finalized, or in which this member has signed."""
 
         self.proposals: dict[int, ChainedBlock] = {}
         """The first block from the leader of each view."""
         self.asked_for: tuple[bytes, ...] = ()
         """The missing blocks for which this member has asked a peer."""
-        self.collector = CertificateCollector(context.quorum)
-        self.reached = [0] * context.members
+        self.collector: CertificateCollector = CertificateCollector(context.quorum)
+        self.reached: list[int] = [0] * context.members
         """The highest view in which each member has shown itself."""
 
     @property

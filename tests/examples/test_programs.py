@@ -52,7 +52,7 @@ def test_every_example_is_run_and_listed() -> None:
     }
     assert set(re.findall(r"\]\((.+?)\)", text_of("examples/README.md"))) == names
     shown = set(re.findall(r"literalinclude} .*/(.+)", text_of("docs/library/examples.md")))
-    assert shown == names - {"shop.py", "shopping.ipynb", "scheduler.py", "own_node.py", "abci_app.py"}
+    assert shown == names - {"shop.py", "shopping.ipynb", "scheduler.py", "own_node.py", "abci_app.py", "oracle.py"}
     assert "literalinclude} ../../examples/scheduler.py" in text_of("docs/start/scheduler.md")
 
 

@@ -224,7 +224,7 @@ class Snapshots(Protocol):
     """Two optional methods of an application, for state sync. They are called like the other five.
 
     Before it restores a backup, a validator calls `tip`, so that it overwrites no state. If that would build a large
-    first state, add a method `is_empty()` that returns True while nothing is stored. `tip` is then not called.
+    first state, add a method `has_no_stored_state()`. If it returns True, `tip` is not called.
     """
 
     def export(self, highest: int, /) -> Export | Awaitable[Export | None] | None:

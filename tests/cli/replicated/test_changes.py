@@ -38,7 +38,12 @@ STATUS = GovernanceStatus(
 
 def node_without(*silent, **values):
     nodes = [{"key": each.key, "power": 2, "is_heard": each not in silent} for each in FOUNDERS]
-    return {"power": 2, "nodes": nodes, "trusts_validators": False} | values
+    return {"power": 2, "nodes": nodes, "trusts_validators": False, "engine": "pbft", "engine_options": "{}"} | values
+
+
+def test_a_change_that_the_engine_would_refuse_is_rejected():
+    with pytest.raises(Rejected, match=r"minimmit cannot run with these 4 validators.*--engine"):
+        changes.require_quorum(Change(engine="minimmit"), STATUS, node_without())
 
 
 def test_a_replacement_moves_the_power_and_only_the_old_nodes_call_key():

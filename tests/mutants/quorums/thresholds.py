@@ -171,7 +171,7 @@ THRESHOLDS = [
               pbft.test_the_engine_names_the_new_primary),
 
     Threshold("bftkit_minimmit.state:State.__init__",
-              "self.quorum = {context.quorum}…CertificateCollector({context.quorum})",
+              "self.quorum: Quorum = {context.quorum}…CertificateCollector({context.quorum})",
               minimmit.test_votes_notarize_and_finalize,
               off=("Collector(context.quorum)", "Collector(context.quorum.requiring(context.quorum.quorum + 1))")),
     *_in(

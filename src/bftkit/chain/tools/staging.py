@@ -105,7 +105,7 @@ async def require_no_state(caller: Caller, application: object, genesis: Genesis
     """Raise ApplicationError unless `restore` can be called, and would overwrite nothing but an earlier attempt."""
     if not hasattr(application, "restore"):
         raise ApplicationError("the backup has a snapshot, but the application lacks the method `restore`")
-    if was_tried or (hasattr(application, "is_empty") and await caller.ask("is_empty") is True):
+    if was_tried or (hasattr(application, "has_no_stored_state") and await caller.ask("has_no_stored_state") is True):
         return
     tip: object = None
     with suppress(ApplicationError):  # on a restarted chain, an application may refuse to be without a state

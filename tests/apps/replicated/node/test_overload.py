@@ -1,6 +1,7 @@
 """A node under overload goes on answering at the chain's capacity, and refuses the rest before it sends it."""
 
 from collections import Counter, deque
+from random import Random
 from types import SimpleNamespace
 
 import anyio
@@ -17,16 +18,25 @@ BLOCK_S, BLOCK_CALLS = 0.2, 10
 CAPACITY = BLOCK_CALLS / BLOCK_S
 
 
+@pytest.fixture(autouse=True)
+def seeded(monkeypatch):
+    """Trio shuffles the tasks that are ready. These are the switches with which Hypothesis seeds that."""
+    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
+    monkeypatch.setattr("trio._core._run._r", Random(0))
+
+
 class SlowChain:
     """Takes whole transactions in their order, and keeps its mempool closed while `is_full`."""
 
-    def __init__(self):
+    def __init__(self, block_s=BLOCK_S, block_calls=BLOCK_CALLS, latency_s=0):
+        self.block_s, self.block_calls, self.latency_s = block_s, block_calls, latency_s
         self.pool, self.executed = deque(), set()
         self.pause, self.is_full = (0, 0), False
-        self.sender = Sender(Chain(Group().genesis, self, self.look_up, None, lambda: BLOCK_CALLS), KEYS[0], "acme")
+        self.sender = Sender(Chain(Group().genesis, self, self.look_up, None, lambda: block_calls), KEYS[0], "acme")
         self.outcomes = []
 
     async def submit(self, data):
+        await anyio.sleep(self.latency_s)
         if self.is_full:
             return SimpleNamespace(finalized=self.refuse)
         self.pool.append((decode(data).calls, is_final := anyio.Event()))
@@ -40,8 +50,8 @@ class SlowChain:
 
     async def make_blocks(self):
         while True:
-            await anyio.sleep(BLOCK_S)
-            room = 0 if self.pause[0] <= anyio.current_time() < self.pause[1] else BLOCK_CALLS
+            await anyio.sleep(self.block_s)
+            room = 0 if self.pause[0] <= anyio.current_time() < self.pause[1] else self.block_calls
             while self.pool and len(self.pool[0][0]) <= room:
                 calls, is_final = self.pool.popleft()
                 self.executed |= {each.lane for each in calls}
@@ -85,7 +95,48 @@ def test_the_chain_works_only_for_callers_that_get_their_results(load):
     assert kinds[bytes] >= 0.9 * len(chain.executed) >= 0.8 * CAPACITY * 12
     refused = [each for each in chain.outcomes if each.kind is NotAccepted]
     assert chain.executed.isdisjoint(each.lane for each in refused)
-    assert all(each.ended == each.began for each in refused if each.began > 6)
+    delays = [each.ended - each.began for each in refused if each.began > 6]
+    assert sum(delay < 0.02 for delay in delays) >= 0.9 * len(delays) > 0
+
+
+@pytest.mark.parametrize("block_s", [1, 2, 3])
+def test_that_holds_for_slow_blocks_too(block_s):
+    chain = SlowChain(block_s)
+    chain.offer(3 * BLOCK_CALLS / block_s, seconds=60, timeout=10)
+    results = sum(each.kind is bytes and 24 < each.ended <= 60 for each in chain.outcomes)
+    assert results >= 0.75 * 36 * BLOCK_CALLS / block_s
+
+
+@pytest.mark.parametrize(("latency_s", "timeout"), [(0.45, 2), (2.5, 10)])
+def test_a_long_latency_does_not_pass_for_a_queue(latency_s, timeout):
+    chain = SlowChain(latency_s / 5, 1_000, latency_s)
+
+    async def trickle_and_burst():
+        async with anyio.create_task_group() as callers:
+            for number in range(240):
+                callers.start_soon(chain.call, str(number), timeout)
+                if number < 40:
+                    await anyio.sleep(latency_s / 5)
+
+    chain.run(trickle_and_burst)
+    assert {each.kind for each in chain.outcomes} == {bytes}
+
+
+def test_a_caller_who_tries_again_at_once_gets_through():
+    chain = SlowChain()
+
+    async def insist():
+        async with anyio.create_task_group() as callers:
+            for number in range(600):
+                callers.start_soon(chain.call, str(number), 5)
+                await anyio.sleep(1 / (3 * CAPACITY))
+            for _ in range(1_000):
+                await chain.call("again", 2)
+                if "again" in chain.executed:
+                    return
+
+    chain.run(insist)
+    assert "again" in chain.executed
 
 
 @pytest.mark.parametrize("pause_s", [0, 3, 6])

@@ -713,3 +713,38 @@ def test_an_expired_transaction_is_not_gossiped_back_but_may_be_submitted_elsewh
         rig.settle(rig.message(1, Transactions(0, (b"one",))))
         sizes.append(len(rig.machine.intake.pool.entries))
     assert sizes == [1, 0, 1]
+
+
+def blocks_of(transactions, count, propose, accepts=None, **rules):
+    """Return the number of transactions in each of a leader's blocks. A transaction begins with its fee."""
+    rig = Leader(**rules)
+    rig.ledger.admit = lambda values: [Admission(priority=fee_of(each)) for each in values]
+    rig.ledger.propose = propose
+    rig.ledger.accepts = accepts or rig.ledger.accepts
+    rig.change_view(leader=1)
+    rig.submit(*transactions)
+    rig.change_view(leader=0)
+    return [len(rig.finish()) for _ in range(count)]
+
+
+def fee_of(transaction):
+    return int(transaction.split()[0])
+
+
+def test_a_cheap_transaction_that_fills_its_block_does_not_shrink_the_next():
+    def propose(context):
+        is_heavy = context.transactions and fee_of(context.transactions[0]) == 1
+        return join(context.transactions[: 1 if is_heavy else 150])
+
+    transactions = [b"%d %d" % (1 if number < 5 else 9, number) for number in range(700)]
+    assert blocks_of(transactions, 5, propose, max_payload_bytes=100_000) == [150, 1, 150, 1, 150]
+
+
+def test_an_application_that_insists_on_the_order_of_fees_loses_one_block():
+    def is_sorted(block):
+        fees = [fee_of(each) for each in split(block.payload) if each]
+        return fees == sorted(fees, reverse=True)
+
+    transactions = [b"%d %d" % (10 + number * 37 % 89, number) for number in range(100, 600)]
+    counts = blocks_of(transactions, 8, lambda context: join(context.transactions), is_sorted, max_payload_bytes=700)
+    assert sum(count < 40 for count in counts) <= 1

@@ -46,13 +46,18 @@ class AsyncConnections:
     async def send(self, attempt: Attempt, request: Request) -> bytes | Failure:
         """Make one HTTP request."""
         method, url = "GET" if request.body is None else "POST", attempt.url + request.path
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + attempt.timeout_s
         has_slot = False
         try:
-            async with asyncio.timeout(attempt.timeout_s), self._slots[attempt.url]:
+            # A request that gets its slot in the last moment would only occupy the node.
+            async with asyncio.timeout(attempt.timeout_s / 2) as limit, self._slots[attempt.url]:
                 has_slot = True
+                limit.reschedule(deadline)
+                headers = request.headers_within(deadline - clock())
                 if self._session.closed:
                     return CLOSED
-                async with self._session.request(method, url, data=request.body, headers=request.headers) as response:
+                async with self._session.request(method, url, data=request.body, headers=headers) as response:
                     body = bytearray()
                     while part := await response.content.readany():
                         body += part

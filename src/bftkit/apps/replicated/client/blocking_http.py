@@ -72,7 +72,7 @@ class BlockingConnections:
                 attempt.url + request.path,
                 redirect=False,
                 body=request.body,
-                headers=self._headers | dict(request.headers),
+                headers=self._headers | request.headers_within(attempt.timeout_s),
                 timeout=urllib3.Timeout(total=attempt.timeout_s),
                 preload_content=False,
                 decode_content=False,

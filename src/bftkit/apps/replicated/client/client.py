@@ -26,7 +26,7 @@ from bftkit.apps.replicated.execution.results import CommandFailure, Result, val
 from bftkit.apps.replicated.model.governance import BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.procedures import Procedure, name_in
 from bftkit.apps.replicated.model.schema import decode_schema, method_conflicts
-from bftkit.apps.replicated.node.backlog import Backlog
+from bftkit.apps.replicated.node.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.node.events import EventBlock, TypedEvents
 from bftkit.apps.replicated.node.transaction import MAX_TRANSACTION_BYTES, LanePool, Transaction, sign
 from bftkit.apps.replicated.proofs.proof import Proof
@@ -207,6 +207,7 @@ class Client(TypedProofs, TypedEvents):
             with backlog.admitted(timeout):
                 result = await self._send(call, timeout, is_repeat=is_repeat)
         except NotAccepted as error:
+            await self._parts()[0].sleep(REFUSAL_S)
             if is_repeat:
                 raise OutcomeUnknown(f"an earlier attempt may have run, but this one has not: {error}", call) from error
             raise

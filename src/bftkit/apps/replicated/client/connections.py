@@ -27,6 +27,10 @@ class Request(NamedTuple):
     body: bytes | None = None
     headers: tuple[tuple[str, str], ...] = ()
 
+    def headers_within(self, timeout_s: float) -> dict[str, str]:
+        """Return the headers of an attempt. The node's answer must come a little before the attempt ends."""
+        return dict(self.headers) | {"Bftkit-Timeout": str(max(1, int(900 * timeout_s)))}
+
 
 class Connections(Protocol):
     """The I/O of a client. It never repeats a request, never follows a redirect, and returns each error as a value.

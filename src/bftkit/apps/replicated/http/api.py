@@ -230,11 +230,17 @@ class Api:
         body = await self.users.convert(user, len(result), partial(result_json, procedure, result))
         return Response(body, media_type=JSON)
 
+    def _timeout_of(self, request: Request) -> float:
+        """Return how long a command may wait. Its result is of no use once the caller has given up."""
+        if (text := _header(request, "Bftkit-Timeout")) is None:
+            return self._config.timeout_s
+        return min(self._config.timeout_s, _number("Bftkit-Timeout", text, 0) / 1_000)
+
     async def _submit(self, request: Request, user: User, command: bytes) -> bytes:
         lane, number, expires = (
             _header(request, each) for each in ("Idempotency-Key", "Bftkit-Number", "Bftkit-Expires")
         )
-        now_ms, timeout = self._node.now_ms(), self._config.timeout_s
+        now_ms, timeout = self._node.now_ms(), self._timeout_of(request)
         if lane is None and number is None and expires is None:
             call = user.lanes.new_call(command, now_ms, timeout, user.name)
         elif lane is None or not re.fullmatch(KEY_PATTERN, lane):
@@ -260,7 +266,7 @@ class Api:
 
     async def _transaction(self, request: Request, user: User, _: str) -> Response:
         data = await self._body(request, user)
-        results = await self._node.submit_transaction(data, timeout=self._config.timeout_s)
+        results = await self._node.submit_transaction(data, timeout=self._timeout_of(request))
         request.scope[_HAS_RUN] = True
         encoded = msgspec.msgpack.encode([*map(with_place, results)])
         if _wants_msgpack(request):

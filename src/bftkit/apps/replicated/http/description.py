@@ -46,6 +46,7 @@ _LANE = [
         ("Idempotency-Key", "A repeat within 59 minutes gets the first result.", _TEXT | {"pattern": KEY_PATTERN}),
         ("Bftkit-Number", "A higher number uses the key for a new call.", _INTEGER | {"minimum": 1, "default": 1}),
         ("Bftkit-Expires", "The Unix time in milliseconds after which the call does not run.", _INTEGER),
+        ("Bftkit-Timeout", "For how many milliseconds the caller waits for the result.", _INTEGER),
     )
 ]
 _PROOF_REQUEST = _OBJECT | {

@@ -43,7 +43,7 @@ class ProblemCode(Enum):
     BUSY = 429, "The token has too many requests or unread responses at this node. Nothing was executed. Retry."
     DEFECT = 500, "An internal error has occurred; see the node's log."
     NOT_READY = 503, "The node is stopping, cannot reach a quorum, or may not sign. Retry, also at another node."
-    NOT_ACCEPTED = 503, "The node has not sent the command, for example because the chain is overloaded. Retry later."
+    NOT_ACCEPTED = 503, "This attempt was not sent, for example because the chain is overloaded. Retry later."
     OUTCOME_UNKNOWN = 504, "The command has no result yet. Retry only with the same `Idempotency-Key` or transaction."
 
     def __init__(self, status: int, meaning: str) -> None:

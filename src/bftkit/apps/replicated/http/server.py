@@ -101,7 +101,7 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
 def _parts(node: Node, config: HttpConfig) -> tuple[Api, Connections]:
     """Build the parts that need the extra."""
     api = Api(node, config)
-    headers = "Authorization", "Idempotency-Key", "Bftkit-Number", "Bftkit-Expires", "traceparent"
+    headers = "Authorization", "Idempotency-Key", "Bftkit-Number", "Bftkit-Expires", "Bftkit-Timeout", "traceparent"
     application = CORSMiddleware(api, [*config.origins], ("GET", "POST"), headers) if config.origins else api
     paths = [Path(each) for each in (config.tls_certificate, config.tls_key, config.tls_client_ca) if each is not None]
     tls = WatchedFiles(paths, partial(_tls_context, config)) if paths else None

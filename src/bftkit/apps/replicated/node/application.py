@@ -89,7 +89,7 @@ class ClassApplication:
         self._state.open(self._storage())
         return self._state.committed.position.height
 
-    def is_empty(self) -> bool:
+    def has_no_stored_state(self) -> bool:
         """Return whether no state is stored, without making the first one."""
         return self._state.is_empty(self._storage())
 

@@ -28,7 +28,7 @@ from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.application import ClassApplication
 from bftkit.apps.replicated.node.audit import Note
-from bftkit.apps.replicated.node.backlog import Backlog
+from bftkit.apps.replicated.node.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.node.call_meter import CallMeter
 from bftkit.apps.replicated.node.events import EventBlock, EventFeed, TypedEvents
 from bftkit.apps.replicated.node.failure_log import FailureLog
@@ -305,9 +305,15 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             raise TransactionRejected("the transaction has more calls than max_calls_per_block")
         backlog = self._relayed[self._state.committed.share_of(transaction)]
         arrived_at = anyio.current_time()
-        with self._meter.measure("transaction") as measured, backlog.admitted(timeout, len(transaction.calls)):
-            results = await self._relay(data, transaction, timeout, measured.link)
-        backlog.on_answered(len(results), arrived_at, anyio.current_time())
+        height = self._state.committed.position.height
+        try:
+            with self._meter.measure("transaction") as measured, backlog.admitted(timeout, len(transaction.calls)):
+                results = await self._relay(data, transaction, timeout, measured.link)
+        except NotAccepted:
+            await anyio.sleep(REFUSAL_S)
+            raise
+        if self._state.committed.position.height > height:  # a repetition needs no block
+            backlog.on_answered(len(results), arrived_at, anyio.current_time())
         return results
 
     async def _relay(

@@ -13,7 +13,7 @@ Under overload, a call that would get no result in time is refused when it arriv
 """
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,7 +24,7 @@ from anyio.abc import TaskGroup
 
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import Result
-from bftkit.apps.replicated.node.backlog import Backlog
+from bftkit.apps.replicated.node.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.node.state import Outcome
 from bftkit.apps.replicated.node.transaction import MAX_CALLS, Transaction, command_room, sign
 from bftkit.chain import Genesis, Mempool
@@ -44,6 +44,9 @@ LOOKUP_S: Final = 0.25
 MAX_FLIGHTS: Final = 8
 BATCH_BYTES: Final = 1 << 17
 """The number of this node's transactions in the mempool, and the size from which one takes no further call."""
+
+BLOCKS_IN_FLIGHT: Final = 2
+"""For how many blocks the node's transactions in the mempool may have calls, for each unit of the depth."""
 
 REPORT_INTERVAL_S: Final = 10
 """Minimum time between two warnings about the key."""
@@ -71,6 +74,8 @@ class _Delivery(NamedTuple):
     """What has become of each call of a transaction."""
     overload: Overloaded | None
     """Why the mempool has passed the transaction to no other node, if so."""
+    needed_block: bool
+    """Whether it has waited for a block. The result of a repeated call needs none, and says nothing about the chain."""
 
 
 @dataclass(frozen=True)
@@ -120,10 +125,14 @@ class Sender:
         waiter = _Waiter(call, on_block, anyio.current_time(), timeout)
         try:
             if not self._is_closed:
-                with self._backlog.admitted(timeout), anyio.move_on_after(timeout):
+                ahead = len(self._queue) + self._calls_in_flight
+                with self._backlog.admitted(timeout, at_least=ahead), anyio.move_on_after(timeout):
                     self._waiters[waiter] = self._queue[waiter] = None
                     self._notify()
                     await waiter.has_ended.wait()
+        except NotAccepted:
+            await anyio.sleep(REFUSAL_S)
+            raise
         finally:
             self._waiters.pop(waiter, None)
             self._queue.pop(waiter, None)
@@ -134,7 +143,7 @@ class Sender:
         reason = "the node has stopped" if self._is_closed else f"no block has ordered it within {timeout:g} s"
         if waiter.is_sent:
             raise OutcomeUnknown(f"the command has no result: {reason}; it may still be executed, at most once", call)
-        raise NotAccepted(f"the command was not executed: {reason}", is_final=self._is_closed)
+        raise NotAccepted(f"the command was not executed by this attempt: {reason}", is_final=self._is_closed)
 
     async def relay(self, data: bytes, transaction: Transaction, on_block: Callable[[int], None]) -> list[Result]:
         """Submit a signed transaction until all its calls have results.
@@ -147,7 +156,7 @@ class Sender:
         """
         was_admitted = False
         while True:
-            outcomes, overload = await self._deliver(data, transaction, [on_block])
+            outcomes, overload, _ = await self._deliver(data, transaction, [on_block])
             was_admitted |= overload is None
             if not was_admitted and all(each is None for each in outcomes):
                 raise NotAccepted(f"the transaction was not accepted: {overload}")
@@ -163,11 +172,19 @@ class Sender:
             await anyio.sleep(RETRY_S)
 
     async def _deliver(
-        self, data: bytes, transaction: Transaction, listeners: list[Callable[[int], None]]
+        self,
+        data: bytes,
+        transaction: Transaction,
+        listeners: list[Callable[[int], None]],
+        waiters: Sequence[_Waiter] = (),
     ) -> _Delivery:
-        """Wait until a transaction has left the mempool, or one of its calls has an outcome."""
+        """Wait until a transaction has left the mempool, or one of its calls has an outcome.
+
+        A result alone ends only the wait of its waiter. Sending the other calls again would add to an overload.
+        """
         receipt = await self._chain.mempool.submit(data)
         overload = None
+        needed_block = False
         while True:  # a block may run only some of the calls, whose callers must not wait for the others
             with anyio.move_on_after(LOOKUP_S) as waiting, suppress(TransactionRejected):
                 # After a rejection another mempool may have the transaction, so only the state decides.
@@ -176,22 +193,25 @@ class Sender:
                 except Overloaded as error:
                     overload = error
                     raise
+                needed_block = True
                 for on_block in listeners:
                     on_block(height)
+            needed_block |= waiting.cancelled_caught
             outcomes = await self._chain.outcomes(transaction)
-            if not waiting.cancelled_caught or any(each is not None for each in outcomes):
+            if not waiting.cancelled_caught or _is_settled(outcomes, has_waiters=bool(waiters)):
                 break
+            self._answer(zip(waiters, outcomes, strict=False))
         if any(isinstance(each, TransactionRejected) for each in outcomes):
             with suppress(NotReady):  # this node may lack the block that has added the key, or that a check needs
                 await self._chain.barrier()
             outcomes = await self._chain.outcomes(transaction)
-        return _Delivery(outcomes, overload)
+        return _Delivery(outcomes, overload, needed_block)
 
     async def run(self, tasks: TaskGroup) -> None:
         """Send transactions until cancelled. While the key cannot sign, the calls wait."""
         next_report, is_insistent = anyio.current_time(), False
         while True:
-            while not self._queue or self._flights >= MAX_FLIGHTS:
+            while not self._queue or not self._has_room():
                 self._has_news = anyio.Event()
                 await self._has_news.wait()
             if self._expects_more() and len(self._queue) < self._most_calls():
@@ -224,6 +244,11 @@ class Sender:
             self._answered = 0
             tasks.start_soon(self._fly, data, transaction, waiters)
 
+    def _has_room(self) -> bool:
+        """Return whether to send a further transaction. A call that is still in the queue can be refused."""
+        useful = BLOCKS_IN_FLIGHT * self._chain.genesis.depth * self._chain.max_calls()
+        return self._flights < MAX_FLIGHTS and self._calls_in_flight < useful
+
     def _expects_more(self) -> bool:
         return self._flights > 0 or len(self._queue) < self._answered
 
@@ -253,7 +278,7 @@ class Sender:
             late.append(waiter)
         for waiter in late:
             del self._queue[waiter]
-            waiter.outcome = NotAccepted("the command was not executed, because the chain is overloaded")
+            waiter.outcome = NotAccepted("the chain is overloaded, so this attempt was not sent")
             waiter.has_ended.set()
 
     def _next_batch(self) -> list[_Waiter]:
@@ -269,7 +294,7 @@ class Sender:
     async def _fly(self, data: bytes, transaction: Transaction, waiters: list[_Waiter]) -> None:
         with suppress(NotReady):  # the node is stopping, and `close` ends the calls
             listeners = [each.on_block for each in waiters if each.on_block]
-            self._on_delivered(waiters, await self._deliver(data, transaction, listeners))
+            self._on_delivered(waiters, await self._deliver(data, transaction, listeners, waiters))
             if again := [each for each in waiters if each.outcome is None]:
                 await anyio.sleep(RETRY_S)
                 self._queue |= dict.fromkeys(each for each in again if each in self._waiters)
@@ -278,20 +303,30 @@ class Sender:
         self._notify()
 
     def _on_delivered(self, waiters: list[_Waiter], delivery: _Delivery) -> None:
-        answered = []
-        for waiter, outcome in zip(waiters, delivery.outcomes, strict=True):
+        for waiter in waiters:
             waiter.was_admitted |= delivery.overload is None
             waiter.is_sent = waiter.was_admitted
-            if outcome is not None and type(outcome) is not OutcomeUnknown:  # which only a lookup's length causes
+        self._answer(zip(waiters, delivery.outcomes, strict=True))
+        if delivery.needed_block and (answered := [each for each in waiters if each.outcome is not None]):
+            self._backlog.on_answered(len(answered), answered[0].arrived_at, anyio.current_time())
+
+    def _answer(self, outcomes: Iterable[tuple[_Waiter, Outcome]]) -> None:
+        for waiter, outcome in outcomes:
+            is_known = outcome is not None and type(outcome) is not OutcomeUnknown  # only a lookup's length causes it
+            if is_known and waiter.outcome is None:
                 waiter.outcome = outcome
                 waiter.has_ended.set()
-                answered.append(waiter)
-        self._answered += len(answered)
-        if answered and delivery.overload is None:
-            self._backlog.on_answered(len(answered), answered[-1].arrived_at, anyio.current_time())
+                self._answered += 1
 
     def close(self) -> None:
         """End all calls, and refuse further ones."""
         self._is_closed = True
         for waiter in self._waiters:
             waiter.has_ended.set()
+
+
+def _is_settled(outcomes: list[Outcome], *, has_waiters: bool) -> bool:
+    """Return whether there is no point in waiting for a transaction that is still in the mempool."""
+    if not has_waiters:
+        return any(each is not None for each in outcomes)
+    return None not in outcomes or any(isinstance(each, Exception) for each in outcomes)

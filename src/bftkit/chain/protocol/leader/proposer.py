@@ -42,6 +42,9 @@ from bftkit.errors import ApplicationError, NotReady
 PROOF_DIVISOR = 8
 """How long a deferred result waits for a block with work before it gets an empty one, as 1/N of the leader timeout."""
 
+MAX_REASON = 200
+"""The most characters that are kept of why `propose` has refused a transaction."""
+
 TIMERS = Timer.PROPOSE, Timer.PROOF, Timer.EMPTY_BLOCK, Timer.END_TERM
 """The timers that `next_call` may set."""
 
@@ -346,6 +349,7 @@ class Proposer:
         attempt = self._phase.attempt
         self._phase = _IDLE
         if error is not None and isinstance(error.__cause__, NotReady):
+            self._drop_refused(attempt.context, set())
             self._retry_after(self._settings.tick_ms)
             self._begun = None
             return
@@ -365,11 +369,13 @@ class Proposer:
             self._conclude(state, epoch, attempt)
 
     def _drop_refused(self, context: ProposalContext, contents: set[bytes]) -> None:
-        """Drop the transactions that `propose` has refused by name, unless its payload has them after all."""
-        if self._mempool is not None:
-            for transaction, reason in list(context.refused.items()):
-                if transaction not in contents:
-                    self._mempool.intake.remove([sha256(transaction).digest()], reason)
+        """Drop the selected transactions that `propose` has refused by name, unless its payload has them after all."""
+        if self._mempool is None or not context.refused:
+            return
+        for transaction in context.transactions:
+            if transaction in context.refused and transaction not in contents:
+                reason = context.refused[transaction][:MAX_REASON]
+                self._mempool.intake.remove([sha256(transaction).digest()], reason)
 
     def _contents(self, attempt: _Attempt, payload: object) -> set[bytes] | str | None:
         """Return the transactions in what `propose` has returned, or why that is unusable."""

@@ -36,6 +36,8 @@ class Filler:
 
     def add_best(self, count: int, *, moves_held: bool, leaves_room: bool) -> None:
         """Add the highest priorities. Senders that are held back get what is left, and with `moves_held` come last."""
+        if count <= 0:
+            return
         room = self._room - self._room // RESERVE_DIVISOR if leaves_room else self._room
         spare = 0 if self.entries else max(0, self._pool.max_payload_bytes - room)
         best = self._pool.ranking.best(room, min(count, self._max_count - len(self.entries)), self._left_out(), spare)
@@ -61,6 +63,10 @@ class Filler:
             if self._fits(entry) and entry is entry.queue.next_after(left_out):
                 left_out.add(entry.hash)
                 self._add([entry])
+
+    def by_priority(self) -> list[Entry]:
+        """Return the entries with the highest priorities first, as far as their senders' orders allow."""
+        return sorted(self.entries, key=lambda each: -each.floor)
 
     def _left_out(self) -> set[bytes]:
         return self._pending | {each.hash for each in self.entries} if self.entries else self._pending

@@ -62,6 +62,8 @@ class Selector:
         """How many transactions this node's last block by priority has had."""
         self._may_be_waiting = False
         """Whether the calls for the last block have taken nothing, perhaps because `propose` waits for a fuller one."""
+        self._sorts = False
+        """Whether the rotation's front takes its place by priority, because the application may insist on that."""
         self._pending: set[bytes] = set()
         self.begin(pool.max_payload_bytes, leads=False, is_required=False)
 
@@ -141,6 +143,10 @@ class Selector:
         if not is_wary and kind is not Kind.ROTATION:
             filler.add_best(self._window, moves_held=not self._may_be_waiting, leaves_room=self._window < ALL)
             filler.add_checked(2 * MIN_WINDOW)
+            if self._window < ALL:  # no lower priority has needed the room that was left
+                filler.add_best(self._window - len(filler.entries), moves_held=True, leaves_room=False)
+        if kind is Kind.MIXED and self._sorts:
+            return Selection(kind, filler.by_priority(), front)
         return Selection(kind, filler.entries, front)
 
     def _is_anyone_waiting(self, served: Iterable[Entry] = ()) -> bool:
@@ -163,6 +169,8 @@ class Selector:
         If `validate` then refuses the block, call this again with the problem.
         """
         is_block = self._is_block(selection)
+        if selection.kind is Kind.MIXED and selection.front:
+            self._choose_order(selection)
         if selection.taken:
             self._on_taken(selection)
         elif selection.entries and not selection.has_refusals:
@@ -172,6 +180,13 @@ class Selector:
         if is_last and self._leads:
             self._next_opening = self._opening_after(selection)
         return is_last
+
+    def _choose_order(self, selection: Selection) -> None:
+        """Try the order of priorities after a failure, and keep it for as long as the front gets into the blocks."""
+        if self._sorts:
+            self._sorts = selection.front[0] in selection.taken
+        else:
+            self._sorts = bool(selection.problem)
 
     def _plan_next(self, selection: Selection) -> bool:
         """Choose the selection after one that has yielded no block, and return whether there is any."""
@@ -198,7 +213,10 @@ class Selector:
             self._set_aside(queue)
         if self._searches and selection.kind is not Kind.ROTATION:
             takes_all = len(selection.taken) == len(selection.entries) or not selection.omitted()
-            self._window = ALL if takes_all else max(MIN_WINDOW, 2 * len(selection.taken))
+            if takes_all:
+                self._window = ALL
+            elif selection.kind is Kind.BEST:  # the rotation's front may have used up the gas
+                self._window = max(MIN_WINDOW, 2 * len(selection.taken))
 
     def _on_none_taken(self, selection: Selection) -> None:
         """Set aside a transaction that was alone. Any one of several may have spoiled the call for the others."""
