@@ -63,7 +63,7 @@ def test_a_violation_exits_with_4_and_names_the_replay_command(capsys, broken, m
         (["sim", "run", "--profile", "stormy", "--seeds", "0:1"], "unknown profile"),
         (["sim", "replay", "1", "--profile", "stormy"], "unknown profile"),
         (["sim", "replay", "1", "--validators", "32"], "32"),
-        (["sim", "replay", "1", "--engine", "solo", "--validators", "4"], "cannot build solo for the 6 validators"),
+        (["sim", "replay", "1", "--engine", "solo", "--validators", "4"], "cannot build solo for 4 validators"),
         (["sim", "run", "--validators", "4,32"], "must have 1 to 31 validators, not 32"),
         (["sim", "run", "--dask", "nowhere"], "expected host:port"),
         (["sim", "shrink", "1", "--engine", "raft", "--validators", "1", "--profile", "calm"], "does not reproduce"),

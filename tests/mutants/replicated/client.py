@@ -48,7 +48,7 @@ MUTANTS = [
     Mutant(
         "a client changes the request that it repeats",
         "Every attempt has the same lane, number and expiry.",
-        f"{CLIENT}._order",
+        f"{CLIENT}._send",
         rewriting(
             "lambda: request,",
             'lambda: request._replace(headers=(("Idempotency-Key", os.urandom(8).hex()),)),',
@@ -70,7 +70,7 @@ MUTANTS = [
     Mutant(
         "a client takes a late refusal of the length for a result",
         "A node refuses a long command without looking at its lane.",
-        f"{CLIENT}._order",
+        f"{CLIENT}._send",
         rewriting("if retry.is_in_doubt and", "if False and"),
         _REFUSAL,
     ),

@@ -181,7 +181,7 @@ def test_only_the_first_findings_are_kept_and_all_are_counted():
         ({"validators": 32}, "1 to 31 validators, not 32"),
         ({"validators": (4, 33)}, "not 33"),
         ({"validators": ()}, "`validators` is empty"),
-        ({"engine": "solo", "validators": 4}, "cannot build solo for the 6 validators"),
+        ({"engine": "solo", "validators": 4}, "cannot build solo for 4 validators"),
         ({"profile": "rain"}, "unknown profile 'rain': choose one of calm, "),
         ({"seeds": range(0, 10, 2)}, "consecutive"),
         ({"seeds": range(-1, 10)}, "non-negative"),

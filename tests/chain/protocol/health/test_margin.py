@@ -90,7 +90,7 @@ def test_no_crashes_within_the_margin_leave_the_chain_without_a_linked_quorum(da
     sentries = data.draw(st.dictionaries(st.sampled_from(keys), st.sets(st.sampled_from(nodes[:4]), min_size=1)))
     running = margin.linked(validators, keys, missing)
     assert not any(missing.get(key, set()) & set(running) for key in running)
-    crashes = margin.tolerated_crashes(validators, running, sentries)
+    crashes = margin.tolerated_crashes(validators, validators.quorum.faults, running, sentries)
     assert (crashes >= 0) == validators.is_quorum(running)
     for down in map(set, combinations(nodes, crashes)) if crashes > 0 else ():
         alive = [key for key in running if key[:KEY_PREFIX_BYTES] not in down]
