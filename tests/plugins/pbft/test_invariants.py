@@ -7,7 +7,8 @@ import pytest
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.statement import Statement
-from bftkit.testing.engines.invariants import load_invariants
+from bftkit.plugins import load_engine
+from bftkit.testing.engines.invariants import invariants_of, load_invariants
 from bftkit_pbft.invariants import PbftInvariants
 from bftkit_pbft.messages import NewView, PreparedProof, proposal_digest
 from bftkit_pbft.state import PendingNewView
@@ -23,6 +24,8 @@ def certificate(view: int, position: int, content: bytes) -> QuorumCertificate:
 def test_simulations_find_them_by_the_name_of_the_engine():
     assert isinstance(load_invariants("pbft", 4), PbftInvariants)
     assert load_invariants("solo", 1) is None
+    assert isinstance(invariants_of(load_engine("pbft"), 4), PbftInvariants)
+    assert invariants_of(msgspec.structs.replace(load_engine("hotstuff"), name="pbft"), 4) is None
 
 
 @pytest.mark.parametrize("kind", ["prepare", "commit"])

@@ -136,8 +136,8 @@ VARIANTS: dict[str, list[Change]] = {
     "a second proposal contradicts": [
         (
             "voting:on_proposal",
-            "out += on_vote(state, event)",
-            "out += on_vote(state, event); "
+            "out = learn(state, block.justify)",
+            "out = learn(state, block.justify); "
             "state.contested |= {block.round} if state.proposals.get(block.round, block) != block else set()",
         )
     ],

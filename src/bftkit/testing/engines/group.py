@@ -40,7 +40,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.core.statement import SignedMessage
 from bftkit.plugins import default_group_size
 from bftkit.testing.engines.instance import NEVER, GroupSettings, Instance, Request, Rewrite, context_of
-from bftkit.testing.engines.invariants import EngineInvariants, JudgesProofs, RemembersRecords, load_invariants
+from bftkit.testing.engines.invariants import EngineInvariants, JudgesProofs, RemembersRecords, invariants_of
 from bftkit.testing.engines.message_kinds import describe_block, describe_message
 from bftkit.testing.engines.signing import GroupSigning
 from bftkit.testing.engines.simulation import Deliverable, GroupSimulation, Handler, call_in_life
@@ -128,7 +128,7 @@ class EngineGroup(GroupSimulation):
         self.on_commit: Callable[[Instance, Commit], None] | None = None
         self.values: Values = Values(spec, self.names, self.options)
         self.accused: list[tuple[Instance, ReportEquivocation]] = []
-        self.watch: EngineInvariants | None = load_invariants(spec.name, members) if self.settings.invariants else None
+        self.watch: EngineInvariants | None = invariants_of(spec, members) if self.settings.invariants else None
         self._remembering = self.watch if isinstance(self.watch, RemembersRecords) else None
         self._judging = self.watch if isinstance(self.watch, JudgesProofs) else None
         self.signing: GroupSigning = GroupSigning(spec, members, self.watch)

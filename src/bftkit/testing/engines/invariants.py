@@ -10,10 +10,12 @@ from importlib.metadata import entry_points
 from typing import Any, Protocol, runtime_checkable
 
 from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import MemberIndex
 from bftkit.core.log import Commit
 from bftkit.core.statement import Statement
 from bftkit.errors import EngineError
+from bftkit.plugins import engine_if_installed
 
 ENTRY_POINT_GROUP = "bftkit.invariants"
 """Entry-point group that maps an engine's name to its invariants."""
@@ -119,3 +121,10 @@ def load_invariants(engine: str, members: int) -> EngineInvariants | None:
     made = _classes().get(engine)
     watch: EngineInvariants | None = made(members) if made is not None else None
     return watch
+
+
+def invariants_of(spec: EngineSpec, members: int) -> EngineInvariants | None:
+    """Create the checker for a specification, unless it only has the name of the installed engine."""
+    installed = engine_if_installed(spec.name) if spec.name in _classes() else None
+    is_other = installed is not None and not issubclass(spec.options_type, installed.options_type)
+    return None if is_other else load_invariants(spec.name, members)

@@ -11,7 +11,7 @@ from bftkit.chain.formats.records import Decision, Step
 from bftkit.chain.protocol import events
 from bftkit.chain.protocol.machine import Machine
 from bftkit.core.statement import Statement
-from bftkit.testing.engines.invariants import EngineInvariants, JudgesProofs, load_invariants
+from bftkit.testing.engines.invariants import EngineInvariants, JudgesProofs, invariants_of
 from bftkit.testing.violation import Violation
 
 
@@ -29,7 +29,8 @@ class EngineChecks:
             return
         key, epoch, validators = machine.context.settings.key, ordering.epoch, machine.state.validators
         if epoch not in self._watches:
-            self._watches[epoch] = load_invariants(machine.state.engine.name, len(validators.keys))
+            spec = machine.context.settings.find_engine(machine.state.engine.name)
+            self._watches[epoch] = invariants_of(spec, len(validators.keys))
         if (watch := self._watches[epoch]) is None:
             return
         member, engine = validators.indices[key], ordering.engine
