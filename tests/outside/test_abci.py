@@ -25,7 +25,10 @@ PACKAGES = {
 MODULES = {"0.34": "tendermint.abci.types_pb2", "0.38": "cometbft.abci.v1beta3.types_pb2"}
 ONLY_IN = {
     "0.34": {"begin_block", "deliver_tx", "end_block", "commit.data", "signed_last_block"},
-    "0.38": {"prepare_proposal", "process_proposal", "finalize_block", "abci_version", "abci", "block_id_flag"},
+    "0.38": {
+        *("prepare_proposal", "process_proposal", "extend_vote", "verify_vote_extension", "finalize_block"),
+        *("abci_version", "abci", "block_id_flag"),
+    },
 }
 _KEY_TYPES = {"bls12381", "mldsa65", "secp256k1eth"}
 ADDED_LATER = {
