@@ -21,11 +21,12 @@ class Signal:
     """Wakes the tasks that are waiting. Without any, it costs nothing."""
 
     def __init__(self) -> None:
-        self._event: anyio.Event | None = None
+        self._event: asyncio.Event | anyio.Event | None = None
 
     async def wait(self) -> None:
         """Wait for the next `notify`."""
-        self._event = self._event or anyio.Event()
+        if self._event is None:  # anyio's wrapper would cost more than the wait
+            self._event = anyio.Event() if is_trio() else asyncio.Event()
         await self._event.wait()
 
     def notify(self) -> None:

@@ -19,7 +19,7 @@ import anyio
 from anyio import CancelScope
 
 from bftkit.chain.config.settings import ValidatorConfig
-from bftkit.chain.event_loop import finish_in_thread
+from bftkit.chain.event_loop import Signal, finish_in_thread
 from bftkit.chain.formats.validator_set import short
 from bftkit.chain.key_calls import wait_for_key
 from bftkit.chain.network.address_book import RECORD, ROUTES_CODEC, AddressBook, NodeRecord, Replacement, Routes
@@ -79,7 +79,7 @@ TICK_S: Final = 1.0
 """Interval of heartbeats, in seconds."""
 
 DIAL_INTERVAL_S: Final = 0.05
-"""Interval at which the node looks for a dial that is due, in seconds."""
+"""Interval at which a node that lacks a connection looks for a dial that is due, in seconds."""
 
 KEY_RETRY_S: Final = 0.1
 """The first delay before a key that has failed is asked again, in seconds. It doubles, up to a tick."""
@@ -151,6 +151,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._connections: dict[bytes, Connection] = {}
         """At most one connection for each key, in the order of `peers`."""
         self._dials = Dials()
+        self._targets_changed = Signal()
         self._has_started = False
         """Whether the key has signed this run's record. Until then, the transport neither dials nor accepts."""
         self._key_trouble: Trouble | None = None
@@ -319,12 +320,16 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             if now >= next_tick:
                 next_tick = now + TICK_S
                 self._tick()
-            for target in self._targets():
+            targets = list(self._targets())
+            for target in targets:
                 if (delay_s := self._dials.claim(target, now)) is not None:
                     addresses = [target] if isinstance(target, str) else self._addresses_of(target)
                     sentry, address = self._ward.way_for(self._dials.next_attempt(target), addresses)
                     self._tasks.start_soon(self._dial, target, sentry, address, delay_s)
-            await anyio.sleep(DIAL_INTERVAL_S)
+            if not targets:
+                with anyio.move_on_after(next_tick - now):
+                    await self._targets_changed.wait()
+            await anyio.sleep(max(0, min(DIAL_INTERVAL_S, next_tick - anyio.current_time())))
 
     def _tick(self) -> None:
         self._ticks += 1
@@ -361,6 +366,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             self._connections.pop(key).close()
         self._sentry.review(self._connections)
         self._review_sentries()
+        self._targets_changed.notify()
 
     def _review_sentries(self) -> None:
         """Tell this node's sentries whom it admits, and its peers where those sentries are."""
@@ -602,6 +608,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             await connection.run()
         finally:
             connection.close()
+            self._targets_changed.notify()
             if self._connections.get(key) is connection:
                 del self._connections[key]
                 if session.way is Way.TO_SENTRY:
@@ -650,6 +657,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
             if not routes.is_signed(self._network):
                 raise MalformedMessage("it has sent routes with an invalid signature")
             self._book.routes[routes.record.key] = routes
+            self._targets_changed.notify()
 
     def _learn(self, record: NodeRecord) -> None:
         """Store a validator's newest record and disconnect its older one, or raise `MalformedMessage` for a forgery."""
@@ -659,6 +667,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         if not record.is_signed(self._network):
             raise MalformedMessage("it has sent a record with an invalid signature")
         self._book.note(record, self._ticks)
+        self._targets_changed.notify()
         if record.key in self._connections:
             self._connections.pop(record.key).close()
 

@@ -54,6 +54,7 @@ class Calls:
         """Return the call that has been answered."""
         request = self.current
         self.current = None
+        self._timers.cancel(Timer.SLOW_CALL)
         if (kind := type(request)) in self._needed_ms:
             self._needed_ms[kind] = max(self.took_ms, self._needed_ms[kind] if self.was_cancelled else 0)
         if isinstance(request, events.Export):
@@ -81,7 +82,6 @@ class Calls:
         """Set the timer for the call, or report that it has reached a limit, and cancel it if it changes no state."""
         call = self.current
         if not isinstance(call, events.Call):
-            self._timers.cancel(Timer.SLOW_CALL)
             return
         now = self._clock.now
         self._timers.set(Timer.SLOW_CALL, self._since + limit_ms)

@@ -3,11 +3,12 @@
 A message is routed by its sender, so each peer's messages of one priority keep their order. A transaction is routed by
 its hash, and `Inboxes` restores its source's order. A worker decodes a message and verifies its signatures (`tasks.py`)
 ahead of the machine, which judges the message itself and finds them in its cache. Whatever no worker has done, or is
-too little for a round trip, is done here.
+too little for a round trip, is done here. While the channels are empty, a few short messages of validators have
+nothing to overtake or to share a worker with, and go straight to the machine.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from itertools import zip_longest
 
 import msgspec
@@ -44,6 +45,9 @@ MIN_ITEMS = 8
 
 MAX_QUEUED = 256
 """Number of queued messages from validators at which the transport must wait."""
+
+MAX_QUEUED_BYTES = 3 * MAX_MESSAGE_BYTES
+"""The size of the queued messages at which the transport must wait."""
 
 MAX_QUEUED_WITHOUT_POWER = 32
 """Number of queued messages from one peer without power at which its further ones are dropped."""
@@ -102,16 +106,11 @@ class Ingress:
         """Whether another turn is needed without any further input."""
 
     @property
-    def most_bytes(self) -> int:
-        """The size of the queued messages at which the transport must wait."""
-        return 3 * MAX_MESSAGE_BYTES
-
-    @property
     def is_full(self) -> bool:
         """Whether the driver should stop reading from the transport, which slows the peers down."""
-        return self._of_validators >= MAX_QUEUED or self._bytes >= self.most_bytes
+        return self._of_validators >= MAX_QUEUED or self._bytes >= MAX_QUEUED_BYTES
 
-    def turn(self, inputs: Iterable[Input | Submitted | Worked], now: int, wall_ms: int) -> list[Output]:
+    def turn(self, inputs: Sequence[Input | Submitted | Worked], now: int, wall_ms: int) -> list[Output]:
         """Route the inputs, start a job on each idle shard, and return the machine's outputs."""
         self._clock.read(now, wall_ms)
         ready = self._sort(inputs)
@@ -130,23 +129,29 @@ class Ingress:
         self.has_work = self._has_room_for_checks() or bool(jobs and self._pipeline.depth)
         return outputs
 
-    def _sort(self, inputs: Iterable[Input | Submitted | Worked]) -> list[Input]:
+    def _sort(self, inputs: Sequence[Input | Submitted | Worked]) -> list[Input]:
         """Queue the inputs that pass a channel, and return those that are ready for the machine."""
         ready: list[Input] = []
         self._batches.clear()
         for event in inputs:
-            if isinstance(event, Received):
-                self._route(event, ready)
-                self._meter.charge(event.peer)
-                continue
             if isinstance(event, Worked):
                 self._finish(self._running.pop(event.shard), event, ready)
-            elif not isinstance(event, Submitted):
+                self._meter.charge(None)
+            elif isinstance(event, Submitted):
+                if self._intake is not None:
+                    self._intake.submit(event.transaction)
+                    self._meter.charge(None)
+            elif not isinstance(event, Received) or (len(inputs) < MIN_ITEMS and self._skips_channel(event)):
                 ready.append(event)
-            elif self._intake is not None:
-                self._intake.submit(event.transaction)
-            self._meter.charge(None)
+            else:
+                self._route(event, ready)
+                self._meter.charge(event.peer)
         return ready
+
+    def _skips_channel(self, event: Received) -> bool:
+        if self._bytes or len(event.data) > SMALL_BYTES or has_type(event.data, Slice, Transactions):
+            return False
+        return event.peer in self.machine.state.validators.indices
 
     def _step(self, ready: list[Input]) -> list[Output]:
         clock = self._clock

@@ -14,6 +14,7 @@ from bftkit.chain.event_loop import Signal
 from bftkit.chain.network.outboxes import Outboxes, foreign_cancellation
 from bftkit.chain.network.transport import Transport
 from bftkit.chain.protocol import events
+from bftkit.chain.protocol.ingress import MAX_QUEUED_BYTES
 from bftkit.chain.protocol.turn import Event, Progress, Sync, Turns
 from bftkit.chain.runtime.caller import Caller
 from bftkit.chain.runtime.cpu_meter import CpuMeter
@@ -131,10 +132,8 @@ class Driver:
         self._measurements.count("received", len(data))
 
     def _is_full(self) -> bool:
-        ingress = self._turns.ingress
-        return (
-            len(self._turns.inputs) >= MAX_TURN_MESSAGES or self._input_bytes >= ingress.most_bytes or ingress.is_full
-        )
+        turns = self._turns
+        return len(turns.inputs) >= MAX_TURN_MESSAGES or self._input_bytes >= MAX_QUEUED_BYTES or turns.ingress.is_full
 
     # --- Turns -------------------------------------------------------------------------------------------------------
 
@@ -151,7 +150,8 @@ class Driver:
                 return
         now, wall_ms = self._read_clocks()
         self._input_bytes = 0
-        self._has_room.notify()
+        if self._inbox is None:
+            self._has_room.notify()
         connected = self._look_at_peers(now)
         began = monotonic()
         self._meter.charge(None)

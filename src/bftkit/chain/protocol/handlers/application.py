@@ -127,6 +127,8 @@ def _is_needed(node: Parts, call: Request | None) -> bool:
 
 def limit_call(node: Parts) -> None:
     """Cancel a `propose` that is no longer needed, and time any other call."""
+    if node.calls.current is None:
+        return
     limit_ms = node.calls.usual_limit_ms
     own_limit_ms = node.calls.own_limit_ms()
     if own_limit_ms > limit_ms and _is_needed(node, node.calls.current):
@@ -176,7 +178,10 @@ def _on_executed(node: Parts, call: events.Execute, answer: Answered) -> None:
     result = node.execution.on_executed(block, _value_of(answer))
     if node.mempool is not None:
         unapplied = cast("Executed", answer.value).unapplied
+        pool = node.mempool.intake.pool
+        pooled_bytes = pool.data_bytes
         applied = node.mempool.intake.on_executed(block, unapplied)
+        node.mempool.linger.on_executed(len(applied), pooled_bytes - pool.data_bytes, node.calls.took_ms)
         node.mempool.audience.on_executed(block, applied)
     is_requested = any(each.engine == result.next_engine for each in block.swap_requests)
     was_checked = is_requested and not result.next_validators
@@ -234,6 +239,7 @@ def _on_committed(node: Parts, _call: events.Commit, answer: Answered) -> None:
     if node.mempool is not None:
         node.mempool.intake.take_back(deferred.unapplied if deferred else ())
         node.mempool.intake.on_committed(node.execution.height)
+        node.mempool.linger.on_committed()
     if prune := node.execution.take_prune():
         node.context.outputs.append(prune)
 

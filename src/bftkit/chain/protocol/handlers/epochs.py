@@ -35,6 +35,8 @@ def enter_epoch(node: Parts) -> None:
 
 def follow_abstention(node: Parts) -> None:
     """Drop the engine if the key must stop signing, and start it once the key may sign."""
+    if node.epochs.current is not None and node.abstention.is_clear:
+        return
     state = node.state
     node.abstention.advance(state, node.peers.named)
     if node.abstention.holds(state):

@@ -106,6 +106,11 @@ class Abstention:
     # --- What the key may do ---------------------------------------------------------------------------------------
 
     @property
+    def is_clear(self) -> bool:
+        """Whether the key may sign in every epoch, and nothing is left to find out or to log about that."""
+        return self.inquiry.is_over and self.lost_height < 0 and self._seat is None and not self._accepts_risk
+
+    @property
     def is_checking(self) -> bool:
         """Whether the peers or the signer may yet show that the log is lost."""
         return not self.inquiry.is_over or self._lacks_seat

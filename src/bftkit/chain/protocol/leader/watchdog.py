@@ -187,13 +187,13 @@ class Watchdog:
         abstaining = self._peers.abstaining(state)
         if ordering.leader in abstaining:
             return True
+        may_have_work = self._demand.may_have_work and ordering.ordered.height == state.height
+        if not (is_block_due or may_have_work or abstaining):
+            return False
         is_away = self._peers.is_cut_off(ordering.leader) or self._peers.cannot_lead(ordering.leader)
         if not is_away and ordering.names_parents:  # it would cost a timeout in every few blocks
             is_away = self._peers.is_frozen(ordering.leader, self._settings.installed(state.engine.name))
-        if not is_away:
-            return False
-        may_have_work = self._demand.may_have_work and ordering.ordered.height == state.height
-        return is_block_due or may_have_work or bool(abstaining)
+        return is_away
 
     def _suspect(self, ordering: Ordering, leader: bytes) -> bool:
         """Tell the engine, at most once in a tick, and return whether it has been told."""

@@ -10,6 +10,7 @@ The way of a transaction:
 * `gossip.py`, `audience.py`: the exchange of transactions with peers; which of them need it.
 * `selector.py`, `selection.py`: which transactions `propose` gets next; one call's transactions and outcome.
 * `filler.py`, `recheck.py`: how many of them fit into a payload; their stateful check after a block.
+* `linger.py`: how long a leader waits for the callers of the last block.
 * `payloads.py`: which transactions a block contains.
 * `outcomes.py`: the transactions that have left, and what their submitters are told.
 

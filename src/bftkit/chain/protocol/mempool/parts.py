@@ -6,15 +6,17 @@ from bftkit.chain.protocol.context import Context
 lazy from bftkit.chain.protocol.mempool.audience import Audience
 lazy from bftkit.chain.protocol.mempool.gossip import Gossip
 lazy from bftkit.chain.protocol.mempool.intake import Intake
+lazy from bftkit.chain.protocol.mempool.linger import Linger
 
 
 @dataclass(frozen=True, slots=True)
 class MempoolParts:
-    """The way into a pool, and the way from it to the peers."""
+    """The way into a pool, the way from it to the peers, and a leader's wait for it to fill."""
 
     intake: Intake
     audience: Audience
     gossip: Gossip
+    linger: Linger
 
 
 def mempool_parts(context: Context, max_payload_bytes: int) -> MempoolParts | None:
@@ -23,5 +25,6 @@ def mempool_parts(context: Context, max_payload_bytes: int) -> MempoolParts | No
     if rules is None:
         return None
     intake = Intake(context, rules)
-    intake.pool.set_payload_limit(max_payload_bytes)
-    return MempoolParts(intake, Audience(context, intake.pool), Gossip(context, intake.pool))
+    pool = intake.pool
+    pool.set_payload_limit(max_payload_bytes)
+    return MempoolParts(intake, Audience(context, pool), Gossip(context, pool), Linger(context, pool))

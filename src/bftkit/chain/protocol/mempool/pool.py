@@ -19,7 +19,7 @@ from operator import attrgetter
 
 import msgspec
 
-from bftkit.chain.protocol.mempool.entry import MAX_SOURCES, Entry, Rank, SenderQueue
+from bftkit.chain.protocol.mempool.entry import ENTRY_BYTES, MAX_SOURCES, Entry, Rank, SenderQueue
 from bftkit.chain.protocol.mempool.ranking import Ranking
 
 PEER_DIVISOR = 4
@@ -132,6 +132,11 @@ class Pool:
         self.arrivals: int = 0
         self.version: int = 0
         """The number of blocks that have changed the state. An entry that was checked before the last is *stale*."""
+
+    @property
+    def data_bytes(self) -> int:
+        """The length of all transactions."""
+        return (self.size - ENTRY_BYTES * len(self.entries)) // 2
 
     @property
     def own_bytes(self) -> int:
