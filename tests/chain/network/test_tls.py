@@ -69,6 +69,16 @@ def patched(stack):
 # --- Discovery -------------------------------------------------------------------------------------------------------
 
 
+async def test_a_connected_node_does_not_look_for_dials_until_it_loses_its_peer(monkeypatch):
+    hurry(monkeypatch)
+    monkeypatch.setattr(tls, "TICK_S", 3_600)
+    async with Node(0, validators=2) as a, Node(1, a, validators=2, listen=None) as b:
+        await until(lambda: a.peers() and b.peers() and b._targets_changed._event)
+        first = b._connections[PUBLIC[0]]
+        a._connections[PUBLIC[1]].close()
+        await until(lambda: b._connections.get(PUBLIC[0], first) is not first)
+
+
 async def test_one_seed_gives_a_mesh_that_includes_a_validator_without_an_address():
     with ExitStack() as stack:
         hurry(patched(stack))

@@ -12,6 +12,7 @@ from bftkit.chain.protocol.mempool.inboxes import MAX_OTHER_BATCHES
 from bftkit.chain.protocol.mempool.pool import Admission
 from bftkit.chain.protocol.settings import MempoolRules
 from bftkit.chain.protocol.tasks import run_task
+from bftkit.core.routing.pipeline import WorkerPipeline
 from bftkit.testing.simulator.ledger import check, split
 from bftkit.testing.simulator.signing import SignatureRegistry
 from tests.chain.lone import WALL, Lone
@@ -76,6 +77,17 @@ def test_checked_transactions_are_admitted_at_once_although_a_vote_shares_their_
     [job] = rig.jobs
     rig.turn(events.Worked(job.shard, []), rig.message(1, rig.vote(1, rig.block())))
     assert len(rig.admitted) == 20
+
+
+def test_a_few_short_messages_of_validators_skip_the_channels_unless_others_wait_there(monkeypatch):
+    rig, routed = Rig(), []
+    submit = WorkerPipeline.submit
+    monkeypatch.setattr(WorkerPipeline, "submit", lambda *arguments: routed.append(1) or submit(*arguments))
+    rig.turn(rig.message(1, Status(0, position=1)), rig.message(2, Status(0)))
+    assert (routed, rig.machine.peers.get(rig.keys[1]).status.position) == ([], 1)
+    rig.turn(*(rig.message(1, Status(0, position=2)) for _ in range(2 * JOB_ITEMS)))
+    rig.settle(rig.message(1, Status(0, position=3)))
+    assert (len(routed), rig.machine.peers.get(rig.keys[1]).status.position) == (2 * JOB_ITEMS + 1, 3)
 
 
 def test_a_vote_overtakes_a_flood_of_transactions():

@@ -66,12 +66,14 @@ def test_a_lone_caller_never_waits():
     assert ratio_to_no_wait(lambda: sum(closed_loop(world_of(), 1, 1, 1_000))) == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    "per_second", [pytest.param(25, marks=pytest.mark.full), pytest.param(100, marks=pytest.mark.slow)]
+    ("per_second", "term_ms"),
+    [(25, 2_000), pytest.param(100, 2_000, marks=pytest.mark.slow), pytest.param(50, 0, marks=pytest.mark.slow)],
 )
-def test_the_latency_of_a_steady_stream_does_not_rise(per_second):
+def test_the_latency_of_a_steady_stream_does_not_rise(per_second, term_ms):
     def mean_latency():
-        callers, random, at_ms = Callers(world_of(term_ms=60_000)), Random(1), 0
+        callers, random, at_ms = Callers(world_of(term_ms=term_ms)), Random(1), 0
         while at_ms < 14_000:
             at_ms += 1_000 * random.expovariate(per_second)
             callers.call_after(at_ms)

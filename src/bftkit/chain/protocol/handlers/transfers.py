@@ -74,7 +74,7 @@ def gossip(node: Parts) -> None:
     if epoch is None:
         audience = mempool.audience.of_full_node(mempool.gossip.validators, mempool.gossip.receivers)
     else:
-        next_block_at = node.demand.next_block_at(state)
+        next_block_at = node.demand.next_block_at(state) + mempool.linger.longest_ms
         is_term_over = node.watchdog.is_term_over()
         audience = mempool.audience.of_validator(state, epoch, next_block_at, is_term_over=is_term_over)
     mempool.gossip.send(audience, lambda: mempool.intake.skippable(_open_blocks(node)))

@@ -166,7 +166,7 @@ class Proposer:
         self._pace_ms = min(took_ms, self._watchdog.timeout_ms) // self._settings.genesis.depth
         self._deliveries.on_final(block.hash)
         if self._mempool is not None:
-            self._mempool.linger.on_certified(self._clock.now - took_ms)
+            self._mempool.linger.on_certified(self._clock.now - took_ms, is_own=block.proposer == self._settings.key)
         if block.header.ends_term:
             self.is_resuming = False
 
@@ -270,7 +270,7 @@ class Proposer:
         interval_ms = state.parameters.block_interval_ms
         call_at = max(self._retry_at, demand.built_at + max(self._pace_ms, interval_ms))
         call_at = max(call_at, (demand.parent_at if ancestors else demand.committed_at) + interval_ms)
-        if self._mempool is None or self._clock.now < call_at or is_required or self._settings.genesis.depth > 1:
+        if self._mempool is None or self._clock.now < call_at or is_required:
             return call_at
         return self._mempool.linger.await_callers(self._watchdog.size.wanted_bytes(state))
 

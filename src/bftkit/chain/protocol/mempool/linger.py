@@ -18,12 +18,19 @@ from bftkit.chain.protocol.mempool.pool import Pool
 AWAITED_SHARE = 7 / 8
 """The share of the expected bytes for which a leader waits. Transactions differ in length, and some callers leave."""
 
+RECENT_BLOCKS = 4
+"""Number of blocks from which the callers are counted and the chain is timed. Some callers are always on their way."""
+
 MIN_BURST = 3
 """Returning callers arrive at least this many times faster during the wait than others do during the block."""
 
+FIRST_BACKOFF = 16
+"""How many of its own blocks a leader makes without a wait if its first one has not paid. Each leader learns alone."""
+
 BACKOFF_FACTOR = 4
+"""By this factor that number grows with each further such wait, and shrinks with each that pays."""
+
 MAX_BACKOFF = 256
-"""The most blocks from one try to the next."""
 
 
 class _Flow(NamedTuple):
@@ -50,19 +57,23 @@ class Linger:
 
     def __init__(self, context: Context, pool: Pool) -> None:
         self._clock = context.clock
-        self._most_patience_ms = context.settings.tick_ms // 4  # no validator notices work within a tick
+        self.longest_ms: int = context.settings.tick_ms // 2 if context.settings.genesis.depth == 1 else 0
+        """The longest wait. It costs no leader time, because the other validators notice work only after a tick."""
         self._pool = pool
         self._arrived_at: int | None = None
         """When the certified block has arrived, unless it was fetched."""
+        self._is_own = False
         self._applied_count = 0
         self._applied_bytes = 0
         self._execute_ms = 0
         self._wait: _Wait | None = None
         self._gained: _Flow | None = None
         """What has arrived while this leader has waited, since the last commit."""
-        self._unaided: deque[_Flow] = deque(maxlen=2)
-        """The last blocks without a wait, one for each group of callers."""
-        self._backoff = 0
+        self._unaided: deque[_Flow] = deque(maxlen=RECENT_BLOCKS)
+        """The last blocks without a wait."""
+        self._open_bytes: deque[int] = deque(maxlen=RECENT_BLOCKS)
+        """The transactions of each of the last blocks, with those that have waited for the next."""
+        self._backoff = FIRST_BACKOFF
         self._blocks_to_skip = 0
 
     def await_callers(self, block_bytes: int) -> int:
@@ -86,29 +97,37 @@ class Linger:
         self._applied_count = count
         self._applied_bytes = size
 
-    def on_certified(self, arrived_at: int) -> None:
+    def on_certified(self, arrived_at: int, *, is_own: bool) -> None:
         """Note when a block has arrived that this node has seen from then to its certificate."""
         self._arrived_at = arrived_at
+        self._is_own = is_own
 
     def on_committed(self) -> None:
         """Judge the wait before this block, and plan the next one."""
-        now = self._clock.now
-        pool = self._pool
         self._wait = None
         if self._arrived_at is not None:
-            block = _Flow(self._applied_bytes, now - self._arrived_at)
+            block = _Flow(self._applied_bytes, self._clock.now - self._arrived_at)
+            self._open_bytes.append(block.size + self._pool.data_bytes)
             self._learn(block)
-            if self._applied_count and self._applied_count + len(pool.entries) > 1 and not self._blocks_to_skip:
-                patience_ms = min(block.took_ms - self._execute_ms, self._most_patience_ms)
-                awaited_bytes = int(AWAITED_SHARE * (block.size + pool.data_bytes))
-                self._wait = _Wait(now, patience_ms, pool.data_bytes, awaited_bytes)
+            self._wait = self._wait_after(block)
         self._arrived_at = None
         self._gained = None
+
+    def _wait_after(self, block: _Flow) -> _Wait | None:
+        pool = self._pool
+        saved_ms = block.took_ms - self._execute_ms
+        has_several_callers = self._applied_count and self._applied_count + len(pool.entries) > 1
+        is_too_slow = saved_ms >= self.longest_ms  # on such links no caller is back in time
+        if self._blocks_to_skip or is_too_slow or not has_several_callers:
+            return None
+        awaited_bytes = int(AWAITED_SHARE * max(self._open_bytes))
+        return _Wait(self._clock.now, min(saved_ms, self.longest_ms // 2), pool.data_bytes, awaited_bytes)
 
     def _learn(self, block: _Flow) -> None:
         if self._gained is None:
             self._unaided.append(block)
-            self._blocks_to_skip = max(0, self._blocks_to_skip - 1)
+            if self._is_own and self._blocks_to_skip:
+                self._blocks_to_skip -= 1
         elif self._has_paid(self._gained, block):
             self._backoff //= BACKOFF_FACTOR
         else:
@@ -116,8 +135,8 @@ class Linger:
             self._backoff = min(BACKOFF_FACTOR * self._backoff or 1, MAX_BACKOFF)
 
     def _has_paid(self, gained: _Flow, block: _Flow) -> bool:
-        """Return whether the callers have come back in a burst, and the chain has served more of them in its time."""
+        """Return whether the callers have come back in a burst, and the chain has served about as many in its time, or more."""
         latecomers = _Flow(self._pool.data_bytes, block.took_ms)
         aided = _Flow(block.size, gained.took_ms + block.took_ms)
         unaided = _Flow(sum(each.size for each in self._unaided), sum(each.took_ms for each in self._unaided))
-        return gained.rate > MIN_BURST * latecomers.rate and aided.rate > unaided.rate
+        return gained.rate > MIN_BURST * latecomers.rate and aided.rate > AWAITED_SHARE * unaided.rate
