@@ -135,7 +135,7 @@ class Linger:
             self._backoff = min(BACKOFF_FACTOR * self._backoff or 1, MAX_BACKOFF)
 
     def _has_paid(self, gained: _Flow, block: _Flow) -> bool:
-        """Return whether the callers have come back in a burst, and the chain has served about as many in its time, or more."""
+        """Return whether the callers have come back in a burst, and the chain has not served fewer in its time."""
         latecomers = _Flow(self._pool.data_bytes, block.took_ms)
         aided = _Flow(block.size, gained.took_ms + block.took_ms)
         unaided = _Flow(sum(each.size for each in self._unaided), sum(each.took_ms for each in self._unaided))
