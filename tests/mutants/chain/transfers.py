@@ -25,7 +25,7 @@ def _asking_only_peers_that_are_ahead(original):
 
 
 def _never_overdue(original):
-    return lambda catch_up, height, is_voting: original(catch_up, -2, is_voting=is_voting)
+    return lambda catch_up, height, committed, is_voting: original(catch_up, -2, committed, is_voting=is_voting)
 
 
 _FETCHING = (

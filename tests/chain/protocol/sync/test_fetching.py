@@ -355,6 +355,22 @@ def test_the_pieces_of_final_blocks_in_memory_are_bounded():
     assert [block.height for block in lone.machine.catch_up.detached()] == [1, 2]
 
 
+def test_one_further_run_of_blocks_is_fetched_while_the_application_executes_the_last():
+    lone = Lone()
+    ahead, blocks = Lone(signatures=lone.signatures), []
+    for _ in range(6):
+        block = ahead.block(b"")
+        blocks.append(FinalBlock(block, ahead.certificate(block)))
+        ahead.serve(block)
+    lone.slow = events.Execute
+    lone.hear(1, Status(100))
+    lone.hear(1, Blocks(tuple(blocks[:3])))
+    lone.hear(1, Blocks(tuple(blocks[3:])))
+    assert (lone.sent(FetchBlocks), lone.state.height) == ([FetchBlocks(1), FetchBlocks(4)], 3)
+    lone.release()
+    assert (lone.sent(FetchBlocks)[2:], lone.machine.execution.height) == ([FetchBlocks(7)], 6)
+
+
 def test_a_detached_final_block_must_match_the_rest_of_its_header():
     lone = Lone()
     block = lone.block(b"payload")

@@ -1,7 +1,8 @@
 """Bring a node that is behind to the tip of the chain.
 
-It fetches a run of certified blocks, and then the payloads that did not fit into the reply. If its peers have pruned
-the next block, it looks for a snapshot too, and gives up its state only when that snapshot is complete.
+It fetches a run of certified blocks, and then the payloads that did not fit into the reply. While the application
+executes one run, the next one is fetched, and waits in memory. If its peers have pruned the next block, the node looks
+for a snapshot too, and gives up its state only when that snapshot is complete.
 """
 
 from collections import deque
@@ -80,7 +81,9 @@ class CatchUp:
         self._peers = peers
         self._fetcher = fetcher
         self.waiting: deque[FinalBlock] = deque()
-        """The blocks of one reply, from the first detached one on."""
+        """The blocks of one reply that wait for their payloads, or for the application."""
+        self._last_detached = 0
+        """The height of the last of them that lacks its payload. Most runs have none, and need not be searched."""
         self.download: Download | None = None
         """The search for a snapshot. Once it `is_needed`, only `on_restored` may end it."""
         self._has_chunks = saved.has_chunks
@@ -97,7 +100,9 @@ class CatchUp:
         """Yield the next detached blocks. Later ones wait, so that the pieces in memory are few."""
         room = 2 * MAX_REQUESTS
         for final in self.waiting:
-            if room > 0 and is_detached(final.block):
+            if room <= 0 or final.block.height > self._last_detached:
+                return
+            if is_detached(final.block):
                 room -= len(final.block.header.piece_hashes) // DIGEST_BYTES
                 yield final.block
 
@@ -107,10 +112,11 @@ class CatchUp:
         first = state.height + 1
         wants: list[Want] = []
         if self.waiting:
-            sources = fetcher.draw(self._piece_holders(first, is_voting=is_voting), state.validators)
-            wants += [Want(request, sources) for block in self.detached() for request in fetcher.missing(block)]
-        elif committed + 1 >= state.height:
-            lead = self._lead(state.height, is_voting=is_voting)
+            if requests := [request for block in self.detached() for request in fetcher.missing(block)]:
+                sources = fetcher.draw(self._piece_holders(first, is_voting=is_voting), state.validators)
+                wants += [Want(request, sources) for request in requests]
+        else:
+            lead = self._lead(state.height, committed, is_voting=is_voting)
             if self._peers.highest >= state.height + lead:
                 wants.append(Want(FetchBlocks(first), fetcher.draw(self._peers.holders(first, lead), state.validators)))
         if self.download is not None:
@@ -124,12 +130,13 @@ class CatchUp:
         """
         return self._peers.holders(height, lead=0 if is_voting else 1)
 
-    def _lead(self, height: int, *, is_voting: bool) -> int:
+    def _lead(self, height: int, committed: int, *, is_voting: bool) -> int:
         """Return how far ahead a peer must be before it is asked for blocks.
 
-        A validator that is within the depth has probably only not received the last votes yet.
+        A validator that is within the depth has probably only not received the last votes yet, or has them and
+        waits for its application.
         """
-        if is_voting and height != self._overdue_height:
+        if is_voting and (height != self._overdue_height or committed + 1 < height):
             return self._settings.genesis.depth + 1
         return 1
 
@@ -185,6 +192,8 @@ class CatchUp:
                 self._outputs.reject(peer, f"block {final.block.height} is not final: {problem}")
                 return False
             self.waiting.append(final)
+            if is_detached(final.block):
+                self._last_detached = final.block.height
             state = state.after(final, self._settings.genesis)
         return True
 
