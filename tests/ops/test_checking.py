@@ -1,6 +1,7 @@
 """`config check` reports every error and no false one, and `config set` adds none."""
 
 import shutil
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -68,6 +69,13 @@ def test_a_conflict_with_a_sibling(homes, settings, error):
     homes[1].edit(**settings)
     assert errors_at(homes[0].path.parent) == [f"n1: {error}"]
     assert bftkit("config", "check", homes[1].path)["ok"]
+
+
+def test_the_settings_of_a_home_are_not_parsed_again_for_each_other_home(homes, monkeypatch):
+    texts, loads = [], tomllib.loads
+    monkeypatch.setattr(tomllib, "loads", lambda text: texts.append(text) or loads(text))
+    assert not config.problems_of(homes)
+    assert texts.count(homes[0].config_file.read_text(encoding="utf-8")) <= 4
 
 
 def test_a_copied_key_and_another_genesis(homes):

@@ -98,6 +98,7 @@ class _Inspection:
         """Where peers reach the node."""
         self.machine = ""
         """The host that the node advertises, "" for this machine, or the home's path if it hides elsewhere."""
+        self.data_dir = os.path.realpath(home.data_dir)
         with self._noting():
             self.settings = home.settings()
             with self._noting():
@@ -222,8 +223,10 @@ class _Inspection:
 
 def _overlap(first: Address, second: Address) -> bool:
     """Return whether two servers on one machine cannot bind both addresses."""
+    if first.port != second.port or first.port == 0:
+        return False
     hosts = {"127.0.0.1" if each.host == "localhost" else each.host for each in (first, second)}
-    return first.port == second.port != 0 and (len(hosts) == 1 or first.is_wildcard or second.is_wildcard)
+    return len(hosts) == 1 or first.is_wildcard or second.is_wildcard
 
 
 def _compare(first: _Inspection, second: _Inspection) -> None:
@@ -232,7 +235,7 @@ def _compare(first: _Inspection, second: _Inspection) -> None:
     if first.key and first.key == second.key:
         second.add("error", f"it has the same key as {other}; two nodes with one key sign conflicting votes")
     if first.machine == second.machine:
-        if os.path.realpath(first.home.data_dir) == os.path.realpath(second.home.data_dir):
+        if first.data_dir == second.data_dir:
             second.add("error", f"it has the same data_dir as {other}")
         for name, address in second.servers.items():
             for theirs in [each for each in first.servers if _overlap(address, first.servers[each])]:
@@ -257,6 +260,12 @@ def _shared(node: _Inspection) -> dict[str, object]:
     return values
 
 
+def _commonest(name: str, shared: Sequence[Mapping[str, object]]) -> object:
+    """Return the value that most nodes have. It may be a table, which a `Counter` cannot hold."""
+    given = [each[name] for each in shared if name in each]
+    return max(given, key=given.count)
+
+
 def check_homes(homes: Sequence[Home], find_kind: Callable[[Home], Kind | None]) -> list[ConfigProblem]:
     """Return all problems of some homes of one chain, and the conflicts between them.
 
@@ -270,10 +279,10 @@ def check_homes(homes: Sequence[Home], find_kind: Callable[[Home], Kind | None])
     for first, second in permutations(nodes, 2):
         _check_sentry(first, second)
     shared = [_shared(node) for node in nodes]
+    commonest = {name: _commonest(name, shared) for name in set[str]().union(*shared)}
     for node, values in zip(nodes, shared, strict=True):
         for name, value in values.items():
-            given = [each[name] for each in shared if name in each]
-            if value != (usual := max(given, key=given.count)):
+            if value != (usual := commonest[name]):
                 other = nodes[[each.get(name, ...) for each in shared].index(usual)].home.path.name
                 node.add("warning" if name == "leader_timeout_ms" else "error", f"{name} differs from that of {other}")
         is_listed = any(node.key in each.config.allowed_peers for each in nodes if each.config)

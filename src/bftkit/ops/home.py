@@ -6,6 +6,8 @@ import time
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from copy import deepcopy
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -96,7 +98,7 @@ class Home:
             ConfigurationError: The file is unreadable, or is not TOML.
         """
         try:
-            return tomllib.loads(self.config_file.read_text(encoding="utf-8"))
+            return deepcopy(_parsed(self.config_file.read_text(encoding="utf-8")))
         except OSError as error:
             raise ConfigurationError(f"cannot read {self.config_file}: {error.strerror}") from error
         except (ValueError, RecursionError) as error:
@@ -262,6 +264,12 @@ class Home:
             file.truncate(0)
             file.write(f"{os.getpid()}\n".encode())
             yield lambda: file.write(f"{_STARTED}\n".encode())
+
+
+@lru_cache(maxsize=16)
+def _parsed(text: str) -> dict[str, Any]:
+    """Parse node.toml. A tool asks for its settings dozens of times, and the file lists all peers."""
+    return tomllib.loads(text)
 
 
 def _update(table: Any, values: Mapping[str, Any]) -> None:
