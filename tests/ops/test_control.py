@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from bftkit.chain.storage.store import ChainStore
 from bftkit.errors import BftkitError, NotReady
 from bftkit.ops import operate
 from bftkit.ops.audit.verify import read_entries
@@ -41,6 +42,17 @@ def test_a_home_with_a_long_path_serves_its_owner_whatever_clients_send(tmp_path
     assert not path.exists()
     with pytest.raises(NotReady, match="is not running"):
         list(ask(home, ControlRequest("heights")))
+
+
+def test_a_range_of_blocks_is_read_at_once(tmp_path, monkeypatch):
+    [home] = new_testnet(tmp_path, *JOURNAL, validators=1)
+    with node_in(home) as wait:
+        wait(4)
+        firsts, read = [], ChainStore.read
+        monkeypatch.setattr(ChainStore, "read", lambda self, first, *n: firsts.append(first) or read(self, first, *n))
+        assert [block.height for block, _ in read_blocks(home, 1, 3)] == [1, 2, 3]
+        assert not list(ask(home, ControlRequest("blocks", 3, 2)))
+    assert firsts == [1]
 
 
 def test_a_node_runs_without_the_socket_if_it_cannot_create_it(tmp_path, caplog):

@@ -9,18 +9,19 @@ import os
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
-from typing import BinaryIO, Literal
+from itertools import count
+from typing import BinaryIO, Literal, cast
 
 import anyio
 import msgspec
-from anyio.abc import SocketListener, SocketStream, TaskGroup
-from anyio.streams.buffered import BufferedByteReceiveStream
+lazy from anyio.abc import SocketListener, SocketStream, TaskGroup
+lazy from anyio.streams.buffered import BufferedByteReceiveStream
 
-from bftkit.chain import Validator
 from bftkit.core.bounds import Number
 from bftkit.errors import BftkitError, BlockPruned, NotReady, StorageError, single_error
 from bftkit.ops.home import Home
 from bftkit.platform import short_path
+lazy from bftkit.chain import Validator
 
 SOCKET_FILE = "control"
 MAX_CONNECTIONS = 32
@@ -139,11 +140,12 @@ async def _answer(request: ControlRequest, validator: Validator) -> AsyncGenerat
     if request.what == "heights":
         status = validator.status()
         yield encode((status.first_block, status.height))
+    elif request.what == "blocks" and request.last == request.first:
+        yield encode(await validator.block(request.first))
     elif request.what == "blocks":
-        height = request.first
-        while request.last is None or height <= request.last:
-            yield encode(await validator.block(height))
-            height += 1
+        async with aclosing(cast("AsyncGenerator[object]", validator.blocks(request.first))) as blocks:
+            for _ in count() if request.last is None else range(request.first, request.last + 1):
+                yield encode(await anext(blocks))
     elif request.what == "changes":
         async with aclosing(validator.validator_changes(request.first)) as changes:
             async for change in changes:
