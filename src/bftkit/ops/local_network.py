@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Self
 
 from bftkit.errors import BftkitError, NotReady
@@ -130,9 +131,14 @@ class LocalNetwork:
         home.log_file.touch(0o600)  # a traceback may show the arguments of a call
         with home.log_file.open("ab") as log:
             self._offsets[str(home.path)] = log.tell()
+            lifeline = subprocess.DEVNULL if self._detach else _lifeline()
             # In its own session, a node gets no Ctrl-C from the terminal, and `kill` reaches its workers too.
             self._children[str(home.path)] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                command,
+                stdin=lifeline,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
 
     def _child(self, home: Home) -> subprocess.Popen[bytes] | None:
@@ -220,6 +226,12 @@ class LocalNetwork:
             with suppress(ProcessLookupError, PermissionError):
                 is_leader = number == signal.SIGKILL and os.getsid(pid) == pid
                 (os.killpg if is_leader else os.kill)(pid, number)
+
+
+@cache
+def _lifeline() -> int:
+    """Return a pipe's end that becomes readable when this process ends, so that a child need not poll for that."""
+    return os.pipe()[0]
 
 
 def _has_abci_application(home: Home) -> bool:

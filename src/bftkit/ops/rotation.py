@@ -13,16 +13,17 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import anyio
+lazy import anyio
 
-from bftkit.chain import Validator, admit_next_key, read_private_key, write_private_key
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError
 from bftkit.ops.home import Home
 from bftkit.ops.identity import NAME, Identity
+from bftkit.ops.polling import poll_in_thread
 from bftkit.plain_file import create_file, create_private_file, read_private_file
 from bftkit.platform import rename_over, sync_directory
 from bftkit.signatures import SigningKey
+lazy from bftkit.chain import Validator, admit_next_key, read_private_key, write_private_key
 
 NEXT_KEY_FILE, NEXT_PUBLIC_FILE, OLD_KEY_FILE = "next.key", "next.toml", "old.key"
 
@@ -101,12 +102,15 @@ async def wait_until_due(validator: Validator, home: Home, call_key: str | None)
     def read() -> tuple[Identity | None, str | None]:
         return next_identity(home), published_call_key(home)
 
+    def is_another(current: str | None) -> bool:
+        return None not in (current, call_key) and current != call_key
+
     while True:
         await anyio.sleep(POLL_S)
-        identity, current = await anyio.to_thread.run_sync(read, limiter=anyio.CapacityLimiter(1))
+        identity, current = await poll_in_thread(read, lambda found: found[0] or is_another(found[1]), POLL_S)
         if identity is not None and is_due(validator.status().validators, validator.public_key, identity.public_key):
             return
-        if None not in (current, call_key) and current != call_key:
+        if is_another(current):
             return
 
 

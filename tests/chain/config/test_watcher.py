@@ -45,6 +45,15 @@ async def test_an_unedited_file_does_not_undo_a_request_of_the_program(file, cap
         assert validator.config.engine == "raft"
 
 
+async def test_a_file_is_not_parsed_again_until_it_changes(file, monkeypatch):
+    parsed, looks, read_bytes = [], [], config_watcher.ConfigWatcher._bytes
+    monkeypatch.setattr(config_watcher, "read_config", lambda *a, **k: parsed.append(a) or read_config(*a, **k))
+    monkeypatch.setattr(config_watcher.ConfigWatcher, "_bytes", lambda self: looks.append(1) or read_bytes(self))
+    async with validator_of(read_config(file)):
+        await until(lambda: len(looks) > 5)
+    assert len(parsed) == 1
+
+
 async def test_an_edit_before_the_start_is_followed_or_logged(file, caplog):
     config = read_config(file)
     file.write_text('engine = "raft"\ngenesis = "other.toml"\nworkers = 0')

@@ -1,8 +1,9 @@
 """Follow the edits of a validator's configuration file."""
 
 import logging
+import threading
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -42,14 +43,22 @@ class ConfigWatcher:
         """The file's values that are in effect."""
         self._handled: dict[str, Any] | str = self._known
         """The last values, or the last error, that were applied or logged."""
+        self._unedited: bytes | None = None
+        """The file's bytes, if the last check has found them valid and without an edit."""
 
-    async def check(self) -> None:
-        """Read the file, and apply or log an edit."""
-        first = _content(await self._read())
+    async def check(self, interval_s: float | None = None) -> None:
+        """Read the file, and apply or log an edit. With an interval, first poll until the file may have an edit."""
+        if interval_s is not None:
+            await self._wait_for_change(interval_s)
+        self._unedited = None
+        data, found = await finish_in_thread(lambda: (self._bytes(), self._read()))
+        first = _content(found)
         if first == self._handled:
+            if isinstance(found, ValidatorConfig):  # an error may end without an edit
+                self._unedited = data
             return
         await anyio.sleep(SETTLE_S)
-        edited = await self._read()
+        edited = await finish_in_thread(self._read)
         if _content(edited) == first:
             self._handled = first
             try:
@@ -59,9 +68,28 @@ class ConfigWatcher:
             except ConfigurationError as error:
                 self._log(logging.ERROR, "invalid-configuration", f"the edit has no effect: {error}")
 
-    async def _read(self) -> ValidatorConfig | ConfigurationError:
+    async def _wait_for_change(self, interval_s: float) -> None:
+        """Compare the file's bytes in a thread, so that an unchanged file costs no parsing and wakes no event loop."""
+        ended = threading.Event()
+
+        def poll() -> None:
+            while not ended.wait(interval_s):
+                if self._unedited is None or self._bytes() != self._unedited:
+                    return
+
         try:
-            return await finish_in_thread(partial(read_config, self._file, genesis=self._genesis))
+            await anyio.to_thread.run_sync(poll, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+        finally:
+            ended.set()
+
+    def _bytes(self) -> bytes | None:
+        with suppress(OSError):  # `_read` reports it
+            return self._file.read_bytes()
+        return None
+
+    def _read(self) -> ValidatorConfig | ConfigurationError:
+        try:
+            return read_config(self._file, genesis=self._genesis)
         except ConfigurationError as error:
             return error
 

@@ -305,15 +305,20 @@ class Reporter:
         details = {"engine": engine.name, "engine_options": engine.options}
         self.log(logging.INFO, "swap-request", f"{short(key)} asks for {str(engine)!r}", key, details)
 
-    async def watch(self, machine: Machine, check_file: Callable[[], Awaitable[None]] | None) -> None:
-        """Follow the configuration file, and log trouble, swap requests and what the chain has been waiting for."""
+    async def watch(self, machine: Machine, check_file: Callable[[float], Awaitable[None]] | None) -> None:
+        """Follow the status, and the configuration file with `ConfigWatcher.check`, until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._watch_status, machine)
+            while check_file is not None:
+                await check_file(WATCH_INTERVAL_S)
+
+    async def _watch_status(self, machine: Machine) -> None:
+        """Log trouble, swap requests and what the chain has been waiting for."""
         height = -1
         logged_bytes = 0
         since = time.monotonic()  # the last progress
         while True:
             await anyio.sleep(WATCH_INTERVAL_S)
-            if check_file is not None:
-                await check_file()
             status = self.status(machine)
             self._log_news(status, time.monotonic())
             downloaded, total = status.snapshot_progress or (0, 0)

@@ -5,17 +5,13 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import fields
 from functools import partial
+from operator import ne
 from pathlib import Path
 from typing import Any, Literal
 
-import anyio
 import msgspec
+lazy import anyio
 
-from bftkit.apps.replicated import Limits, Node, Replicated
-from bftkit.apps.replicated.http import HttpConfig, TokenFile, serve
-from bftkit.apps.replicated.model.machine import state_machine_of
-from bftkit.apps.replicated.node.founding import first_change
-from bftkit.chain import Genesis, Validator, read_private_key, write_private_key
 from bftkit.cli.applications.modules import FACTORY_HINT, has_five_methods, load, located
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import BftkitError, ConfigurationError, single_error
@@ -23,8 +19,14 @@ from bftkit.extras import missing_extra
 from bftkit.ops import Home, Kind, rotation
 from bftkit.ops.addresses import Ports
 from bftkit.ops.identity import Identity
+from bftkit.ops.polling import poll_in_thread
 from bftkit.plain_file import create_private_file
 from bftkit.signatures import SigningKey
+lazy from bftkit.apps.replicated import Limits, Node, Replicated
+lazy from bftkit.apps.replicated.http import HttpConfig, TokenFile, serve
+lazy from bftkit.apps.replicated.model.machine import state_machine_of
+lazy from bftkit.apps.replicated.node.founding import first_change
+lazy from bftkit.chain import Genesis, Validator, read_private_key, write_private_key
 lazy from bftkit.testing import Sandbox
 
 TOKEN_FILE = "tokens.json"
@@ -225,17 +227,15 @@ class ClassKind(Kind):
 
 async def _confirm_for_next_key(node: Node, home: Home) -> None:
     """Confirm the change that gives the key of a prepared rotation its power."""
-    prepared = partial(anyio.to_thread.run_sync, rotation.next_identity, home, limiter=anyio.CapacityLimiter(1))
+    prepared = partial(poll_in_thread, partial(rotation.next_identity, home), interval_s=rotation.POLL_S)
     while True:
         await anyio.sleep(rotation.POLL_S)
-        if (identity := await prepared()) is None:
-            continue
+        identity = await prepared(bool)
         try:
             key = await anyio.to_thread.run_sync(read_private_key, home.path / rotation.NEXT_KEY_FILE)
         except ConfigurationError:
             continue  # the change then waits, and the node keeps its power
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(node.confirm_for, key)
-            while await prepared() == identity:
-                await anyio.sleep(rotation.POLL_S)
+            await prepared(partial(ne, identity))
             tasks.cancel_scope.cancel()

@@ -1,20 +1,22 @@
 """`bftkit node run`: run one node in the foreground, as systemd or a container does."""
 
 import errno
+import gc
 import logging
 import os
+import select
 import shutil
 import signal
 import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.home.options import home_argument, log_format_option, one_home
 from bftkit.cli.main import CHECK_FAILED, UNSAFE, USAGE, CommandGroup
@@ -45,6 +47,12 @@ APPLICATION_STOP_S = 10.0
 
 LOG_BYTES, LOG_CHECK_S = 64 << 20, 10.0
 """The size at which node.log is rotated, and the interval at which it is measured, in seconds."""
+
+PARENT_CHECK_S = 5.0
+"""Interval at which a node looks whether its parent has ended although its standard input is open, in seconds."""
+
+STARTING_ALLOCATIONS = 1_000_000
+"""Number of new objects after which a node that is starting collects garbage, of which its imports leave little."""
 
 _GUARD = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
 _EXIT_CODES: tuple[tuple[type[Exception] | tuple[type[Exception], ...], int], ...] = (
@@ -79,7 +87,9 @@ def run_node(path: Path, log_format: str, log_level: str, with_application: bool
     which means an invalid setting or file, or after 4, which means that the node's data is damaged or lost, or has
     diverged.
     """
-    with log_to_stderr(as_json=log_format == "json", level=log_level.upper()), until_signal():
+    with log_to_stderr(as_json=log_format == "json", level=log_level.upper()), until_signal(), ExitStack() as starting:
+        starting.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(STARTING_ALLOCATIONS)
         try:
             home = one_home(path)
             kind = kind_of(home)
@@ -88,7 +98,7 @@ def run_node(path: Path, log_format: str, log_level: str, with_application: bool
                 if parent is not None:
                     threading.Thread(target=_stop_after, args=(parent,), name="parent watcher", daemon=True).start()
                 threading.Thread(target=_limit_log, args=(home,), name="log rotation", daemon=True).start()
-                serve = partial(_serve, home, kind, report_start)
+                serve = partial(_serve, home, kind, starting.close, report_start)
                 run_until_signal(serve, use_uvloop=find_spec("uvloop") is not None)
         except Exception as error:
             text = "; ".join([str(error) or repr(error), *getattr(error, "__notes__", ())])
@@ -122,18 +132,18 @@ def exit_code_of(error: Exception) -> int:
     return next((code for kinds, code in _EXIT_CODES if isinstance(error, kinds)), CHECK_FAILED)
 
 
-async def _serve(home: Home, kind: Kind, report_start: Callable[[], object]) -> None:
+async def _serve(home: Home, kind: Kind, *after_start: Callable[[], object]) -> None:
     lost_data.watermark_from_audit_log(home)
-    is_first = is_due = True
+    is_due = True
     while is_due:
         is_due = False  # the application may end the block itself, as at a halt height
         if rotation.change_over(home):
             _logger.info("changed over to the key %s", home.public_key().hex(), extra={"event": "key-rotated"})
         call_key = rotation.published_call_key(home)
         async with kind.open(home) as validator, operate(validator, home):
-            if is_first:
-                is_first = False
-                report_start()
+            for step in after_start:
+                step()
+            after_start = ()
             await rotation.wait_until_due(validator, home, call_key)
             is_due = True
 
@@ -155,8 +165,10 @@ def rotate_log(file: Path, limit: int) -> None:
 
 
 def _stop_after(parent: int) -> None:
+    """Stop this process when its parent has ended. That closes standard input, unless a fork of the parent lives on."""
     while os.getppid() == parent:
-        time.sleep(0.2)
+        if select.select([0], [], [], PARENT_CHECK_S)[0]:
+            time.sleep(0.1)  # a process closes its files before it ends
     os.kill(os.getpid(), signal.SIGTERM)
 
 

@@ -17,6 +17,7 @@ from bftkit.log_lines import log_event
 from bftkit.ops.health import systemd
 from bftkit.ops.health.disk_space import DiskSpace
 from bftkit.ops.health.watchdog import BEAT_S, Watchdog
+from bftkit.ops.polling import poll_in_thread
 
 MEASURE_S = 1.0
 """Interval at which the free disk space is measured."""
@@ -64,11 +65,15 @@ async def _beat(watchdog: Watchdog) -> None:
 
 async def _limit_disk_space(validator: Validator, directory: Path) -> None:
     """Warn whenever the free space has halved below the upper limit, and raise StorageFull below the lower one."""
-    limiter = anyio.CapacityLimiter(1)
-    warned_at = None
+    measure = partial(DiskSpace.of, directory)
+    warned_at: int | None = None
+
+    def is_news(space: DiskSpace) -> bool:
+        return warned_at is not None or space.free < space.warn_below
+
     while True:
         with suppress(OSError):  # the validator's own writes report a disk that has failed
-            space = await anyio.to_thread.run_sync(DiskSpace.of, directory, abandon_on_cancel=True, limiter=limiter)
+            space = await poll_in_thread(measure, is_news, MEASURE_S)
             if space.free < space.stop_below:
                 raise StorageFull(f"the disk of {directory} is almost full ({space}); make room, and start the node")
             if space.free < (space.warn_below if warned_at is None else warned_at // 2):
