@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.home.options import home_argument, one_home
 from bftkit.cli.main import CommandGroup

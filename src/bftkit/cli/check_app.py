@@ -3,9 +3,10 @@
 from pathlib import Path
 from typing import Any
 
+import click
 import msgspec
-import rich_click as click
 
+from bftkit.cli.help import Command
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import Integer, emit, encode_lines, genesis_argument_option, json_option, lines_of, printable
 from bftkit.errors import ConfigurationError
@@ -34,7 +35,7 @@ EFFECTS = {
 """Description of each possible `effect` of a finding."""
 
 
-@click.command("check-app")
+@click.command("check-app", cls=Command)
 @click.argument("application", metavar="MODULE:CLASS")
 @click.option(
     "--commands",

@@ -3,9 +3,10 @@
 from contextlib import ExitStack, suppress
 from functools import partial
 
+import click
 import msgspec
-import rich_click as click
 
+from bftkit.cli.help import Command
 from bftkit.cli.home.web import live_page, sleep_forever
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
 from bftkit.cli.options import emit, json_option
@@ -16,7 +17,7 @@ CODES = {"ok": FINE, "incomplete": CHECK_FAILED, "violated": UNSAFE}
 """The exit code for each verdict."""
 
 
-@click.command()
+@click.command(cls=Command)
 @click.option("--engine", default="pbft", show_default=True, help="The engine to start with; see `engine list`.")
 @click.option("--swap", metavar="ENGINE", help="The engine to swap to. By default hotstuff, or pbft after hotstuff.")
 @click.option("--web", is_flag=True, help="Also open the live page, and keep the chain running until Ctrl-C.")

@@ -1,6 +1,7 @@
 """The `bftkit` entry point, which runs a subcommand and converts the result to an exit code."""
 
 import errno
+import gc
 import json
 import os
 import signal
@@ -337,6 +338,7 @@ def main() -> None:
         sys.exit(USAGE)
     use_utf8_streams()
     code = run(sys.argv[1:])
+    gc.freeze()  # or Python would search all imported modules for garbage at its exit, several times
     try:
         sys.stdout.flush()
     except OSError:

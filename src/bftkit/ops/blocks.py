@@ -25,7 +25,7 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import BlockPruned, ConfigurationError, InvalidHeader
 from bftkit.ops.control import ControlRequest, ask
 from bftkit.ops.home import Home
-from bftkit.ops.restarting import kept_file
+lazy from bftkit.ops.restarting import kept_file
 
 MAX_PROOF_BYTES = 256 << 20
 

@@ -6,10 +6,10 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
-from bftkit.chain import Validator
 from bftkit.ops.addresses import Ports
 from bftkit.ops.home import Home
 from bftkit.ops.identity import Identity
+lazy from bftkit.chain import Validator
 
 
 class Kind(ABC):

@@ -1,16 +1,15 @@
 """A validator's status in the form that `/status` serves as JSON. Keys and hashes are hexadecimal."""
 
-from importlib.metadata import version
+from functools import cache
 from typing import Any
+lazy from importlib.metadata import version
 
 import msgspec
 
-from bftkit.chain.config.settings import ValidatorConfig
 from bftkit.chain.formats.block import EngineChoice
-from bftkit.chain.protocol.health.status import ValidatorStatus
 from bftkit.chain.protocol.health.trouble import BlockSummary, TroubleCode
-
-_VERSION = version("bftkit")
+lazy from bftkit.chain.config.settings import ValidatorConfig
+lazy from bftkit.chain.protocol.health.status import ValidatorStatus
 
 
 class TroubleDocument(msgspec.Struct, frozen=True):
@@ -154,7 +153,7 @@ def document_of(status: ValidatorStatus, config: ValidatorConfig, key: bytes, **
         "chain_id": config.genesis.chain_id,
         "genesis_hash": config.genesis.hash.hex(),
         "key": key.hex(),
-        "version": _VERSION,
+        "version": _version(),
         "troubles": tuple(troubles),
         "app_hash": status.app_hash.hex(),
         "engine": status.engine.name,
@@ -168,3 +167,8 @@ def document_of(status: ValidatorStatus, config: ValidatorConfig, key: bytes, **
         "blocks": status.recent_blocks,
     }
     return StatusDocument(**values)  # type: ignore[arg-type]
+
+
+@cache
+def _version() -> str:
+    return version("bftkit")

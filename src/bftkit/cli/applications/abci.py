@@ -7,7 +7,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from bftkit.chain import Validator, write_genesis
 from bftkit.errors import ConfigurationError
 from bftkit.extras import how_to_install
 from bftkit.ops import Home, Kind
@@ -17,6 +16,7 @@ from bftkit.plain_file import create_file, create_private_file, read_private_fil
 lazy from bftkit.apps.abci.genesis import FIXED, Rules, chain_values
 lazy from bftkit.apps.abci.home import AbciHome, Settings, read_document
 lazy from bftkit.apps.abci.node import running_node
+lazy from bftkit.chain import Validator, write_genesis
 
 COMETBFT_KEY_FILE = "config/priv_validator_key.json"
 

@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Any
 
-from bftkit.chain import Validator
 from bftkit.cli.applications.modules import FACTORY_HINT, has_five_methods, load, located
 from bftkit.errors import ApplicationError, BftkitError, ConfigurationError
 from bftkit.ops import Home, Kind
 from bftkit.ops.addresses import Ports
+lazy from bftkit.chain import Validator
 
 _CONTRACT = "the factory must take a Home and return a Validator, or an async context manager that yields a running one"
 

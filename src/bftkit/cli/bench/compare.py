@@ -2,11 +2,12 @@
 
 from pathlib import Path
 
-import rich_click as click
+import click
 lazy import msgspec
 
 from bftkit.cli.bench.files import declare_parameters
 from bftkit.cli.bench.output import as_text
+from bftkit.cli.help import Command
 from bftkit.cli.main import CHECK_FAILED, FINE, UNSAFE
 from bftkit.cli.options import EXISTING_FILE, Number, emit, html_option, json_option
 lazy from bftkit.bench.report.comparison import compare, environment_differences
@@ -16,7 +17,7 @@ lazy from bftkit.bench.results import read_result
 lazy from bftkit.errors import ConfigurationError
 
 
-@click.command("compare")
+@click.command("compare", cls=Command)
 @click.argument("before", type=EXISTING_FILE)
 @click.argument("after", type=EXISTING_FILE)
 @click.option(

@@ -7,7 +7,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 from click import get_current_context
 
 from bftkit.bench.plan import RunPlan

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 
 from bftkit.cli.bench.files import reads
 from bftkit.cli.bench.options import listed

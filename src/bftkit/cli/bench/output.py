@@ -8,8 +8,8 @@ from pathlib import Path
 from textwrap import fill
 from typing import Any
 
+import click
 import msgspec
-import rich_click as click
 from click import get_current_context
 
 from bftkit.cli.bench.files import DRAWINGS, declare_parameters

@@ -2,14 +2,15 @@
 
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.bench.output import Output, output_options
+from bftkit.cli.help import Command
 from bftkit.cli.options import EXISTING_FILE
 lazy from bftkit.bench.results import read_result
 
 
-@click.command("report")
+@click.command("report", cls=Command)
 @click.argument("file", type=EXISTING_FILE)
 @output_options
 def report(*, file: Path, output: Output) -> int:

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import rich_click as click
+import click
 from click import get_current_context
 from click.core import ParameterSource
 

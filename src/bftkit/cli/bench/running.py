@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 lazy from hashlib import sha256
 
-import rich_click as click
+import click
 from click import get_current_context
 
 from bftkit.cli.bench.output import repeating_command

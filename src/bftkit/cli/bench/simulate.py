@@ -5,8 +5,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import click
 import msgspec
-import rich_click as click
 
 from bftkit.cli.bench.experiment import (
     SIGNED_CALLERS,

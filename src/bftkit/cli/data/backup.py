@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.data.options import FILE, genesis_at, time_text, trusted_hash_option
 from bftkit.cli.home.options import DIRECTORY, one_home

@@ -4,7 +4,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 
 from bftkit.cli.data.options import FILE, time_text
 from bftkit.cli.help import Command

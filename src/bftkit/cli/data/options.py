@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.options import Decorator
 lazy from bftkit.chain import Genesis, read_genesis

@@ -7,7 +7,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 lazy import msgspec
 
 from bftkit.cli.data.options import FILE, genesis_at, time_text

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.data.options import FILE, trusted_hash_option
 from bftkit.cli.home.options import DIRECTORY, home_argument, one_home

@@ -5,7 +5,7 @@ lazy import os
 lazy from collections import deque
 lazy from heapq import merge
 
-import rich_click as click
+import click
 lazy import msgspec
 
 from bftkit.cli.home.options import DIRECTORY

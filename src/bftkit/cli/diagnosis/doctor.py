@@ -6,7 +6,7 @@ from contextlib import redirect_stdout, suppress
 from importlib import import_module
 from pathlib import Path
 
-import rich_click as click
+import click
 lazy import msgspec
 
 from bftkit.cli.help import Command

@@ -6,8 +6,9 @@ Start with `Engine.verbs`, which maps each subcommand to its module.
 from collections.abc import Mapping
 from typing import ClassVar
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.main import LazyGroup
 from bftkit.cli.options import emit, json_option, table
 lazy from bftkit.plugins import load_engines
@@ -29,7 +30,7 @@ def engine() -> None:
     """List, swap, create and test engines."""
 
 
-@click.command("list")
+@click.command("list", cls=Command)
 @json_option
 def list_engines(as_json: bool) -> None:
     """List the installed engines, with the fault bound of those that declare one."""

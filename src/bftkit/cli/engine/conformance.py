@@ -3,9 +3,10 @@
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 lazy import msgspec
 
+from bftkit.cli.help import Command
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import LARGEST_INTEGER, Integer, emit, json_option, print_progress, table
 from bftkit.errors import ConfigurationError
@@ -34,7 +35,7 @@ def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[i
     return list(numbers)
 
 
-@click.command("test")
+@click.command("test", cls=Command)
 @click.argument("name")
 @click.option(
     "--property", "properties", multiple=True, metavar="NAME", help="Test only this property. May be repeated."

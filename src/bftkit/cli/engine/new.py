@@ -2,13 +2,14 @@
 
 from pathlib import Path
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.options import emit, json_option
 lazy from bftkit.testing.template import write_engine_package
 
 
-@click.command("new")
+@click.command("new", cls=Command)
 @click.argument("name")
 @click.option("--byzantine", is_flag=True, help="Write a Byzantine fault-tolerant engine: Simplex.")
 @json_option

@@ -4,8 +4,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.home.options import path_argument, toml_values
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE
 from bftkit.cli.options import Number, emit, json_option, refuse_options
@@ -14,7 +15,7 @@ lazy from bftkit.ops.peers import names_of, with_names
 lazy from bftkit.ops.swapping import Swap
 
 
-@click.command("swap")
+@click.command("swap", cls=Command)
 @click.argument("name")
 @path_argument
 @click.option(

@@ -6,8 +6,9 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any, ClassVar
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.home.options import DIRECTORY, path_argument, toml_values
 from bftkit.cli.main import CHECK_FAILED, FINE, LazyGroup
 from bftkit.cli.options import emit, json_option, printable
@@ -45,7 +46,7 @@ def problems_of(homes: Sequence[Home]) -> list[ConfigProblem]:
     return check_homes(homes, lambda home: kind_of(home) if has_kind(home) else None)
 
 
-@click.command()
+@click.command(cls=Command)
 @path_argument
 @json_option
 def check(path: Path, as_json: bool) -> int:
@@ -87,7 +88,7 @@ def _merged(old: Any, new: Any) -> Any:
     return {name: value for name, value in merged.items() if value is not None}
 
 
-@click.command("set")
+@click.command("set", cls=Command)
 @click.argument("path", type=DIRECTORY)
 @click.argument("values", metavar="KEY=VALUE...", nargs=-1, callback=toml_values)
 @click.option("--unset", multiple=True, metavar="KEY", help="Remove a key, so its default applies. May be repeated.")
@@ -132,7 +133,7 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
     emit({"edited": files, "needs_restart": running}, "\n".join(lines), as_json=as_json)
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("path", type=DIRECTORY)
 @click.argument("peers", metavar="PEER...", nargs=-1, required=True)
 @click.option("--remove", is_flag=True, help="Take the peers off the list instead, which disconnects them.")
@@ -162,7 +163,7 @@ def allow(path: Path, peers: tuple[str, ...], remove: bool, as_sentry: bool, as_
     emit({"keys": keys, "nodes": names, "allowed": not remove}, text, as_json=as_json)
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("path", type=DIRECTORY)
 @click.argument("files", metavar="PUBLIC.toml...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @click.option("--remove", is_flag=True, help="Forget the peers instead.")

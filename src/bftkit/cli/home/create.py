@@ -4,8 +4,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.home.options import DIRECTORY, application_options, application_table, genesis_options, genesis_values
 from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import Integer, emit, json_option
@@ -28,7 +29,7 @@ def described(homes: Sequence[Home]) -> tuple[list[dict[str, Any]], list[str]]:
     return nodes, lines
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("directory", metavar="HOME", type=DIRECTORY)
 @click.option("--name", help="The node's name among the organizations. By default, it is the directory's name.")
 @click.option(

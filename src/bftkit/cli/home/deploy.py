@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.help import Command
 from bftkit.cli.home.options import DIRECTORY

@@ -6,8 +6,9 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, ClassVar
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.home.config import problems_of
 from bftkit.cli.home.options import DIRECTORY, genesis_options, genesis_values, one_home
 from bftkit.cli.main import CHECK_FAILED, FINE, LazyGroup
@@ -84,7 +85,7 @@ def _report(home: Home, founders: Sequence[Identity], warnings: list[str], *, as
     return CHECK_FAILED if errors else FINE
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("path", metavar="HOME", type=DIRECTORY)
 @click.argument("files", metavar="PUBLIC.toml...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @genesis_options
@@ -104,7 +105,7 @@ def new(path: Path, files: tuple[Path, ...], expect: str | None, replace: bool, 
     return _report(home, founders, founding_risks(made, founders, values.get("accounts")), as_json=as_json)
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("path", metavar="HOME", type=DIRECTORY)
 @click.argument("file", metavar="GENESIS.toml", type=click.Path(path_type=Path, dir_okay=False))
 @click.option(
@@ -160,7 +161,7 @@ def join(
     return _report(home, [], risks_of(given), as_json=as_json)
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("path", type=click.Path(path_type=Path), default=".", envvar="BFTKIT_HOME")
 @json_option
 def show(path: Path, as_json: bool) -> None:

@@ -4,7 +4,7 @@ import re
 import shlex
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.help import Command
 from bftkit.cli.home.options import DIRECTORY

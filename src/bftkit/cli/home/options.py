@@ -7,7 +7,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 
 from bftkit.cli.options import Decorator, Integer, add_options, named_values
 from bftkit.errors import ConfigurationError

@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.home.genesis import expect_option
 from bftkit.cli.home.options import path_argument, scheduled_swaps, toml_values, unix_ms
 from bftkit.cli.options import emit, json_option, print_progress, refuse_options
@@ -48,7 +49,7 @@ def _powers(texts: Sequence[str], homes: Sequence[Home]) -> dict[bytes, int]:
     return powers
 
 
-@click.command()
+@click.command(cls=Command)
 @path_argument
 @click.option(
     "--without",

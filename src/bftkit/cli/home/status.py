@@ -10,9 +10,10 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
+import click
 import msgspec
-import rich_click as click
 
+from bftkit.cli.help import Command
 from bftkit.cli.main import CHECK_FAILED, FINE, UNREACHABLE
 from bftkit.cli.options import Integer, Number, emit, json_option, printable, table
 from bftkit.cli.signals import until_signal
@@ -29,7 +30,7 @@ _Answers = Mapping[str, "StatusDocument | str"]
 """The status of each node by its name, or why there is none."""
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("places", metavar="[PATH|URL]...", nargs=-1)
 @click.option("--wait", type=Number(min=0), metavar="SECONDS", help="Wait at most this long until all nodes are ready.")
 @click.option("--height", type=Integer(min=0), default=0, metavar="N", help="Also require this committed height.")

@@ -7,8 +7,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.home.create import described
 from bftkit.cli.home.options import path_argument
 from bftkit.cli.home.web import live_page, sleep_forever
@@ -26,7 +27,7 @@ FOLLOW_S = 0.1
 """The time between two reads of the logs, in seconds."""
 
 
-@click.command()
+@click.command(cls=Command)
 @path_argument
 @click.option("--detach", "-d", is_flag=True, help="Return once the nodes have started, and leave them running.")
 @click.option(
@@ -102,7 +103,7 @@ def _follow(network: LocalNetwork, logs: Mapping[Home, BinaryIO]) -> int:
     return result
 
 
-@click.command()
+@click.command(cls=Command)
 @path_argument
 @click.option("--kill", is_flag=True, help="End the nodes at once with SIGKILL, as a crash would.")
 @json_option

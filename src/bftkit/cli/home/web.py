@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from typing import NoReturn
 lazy import webbrowser
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.home.status import find_nodes
 from bftkit.cli.options import emit, json_option
 from bftkit.cli.signals import until_signal
@@ -19,7 +20,7 @@ lazy from bftkit.ops.addresses import Address
 lazy from bftkit.ops.page.server import serve_page
 
 
-@click.command()
+@click.command(cls=Command)
 @click.argument("places", metavar="[PATH|URL]...", nargs=-1)
 @click.option(
     "--listen",

@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 
 from bftkit.cli.home.options import home_argument, one_home
 from bftkit.cli.main import CommandGroup

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-import rich_click as click
+import click
 lazy import anyio
 
 from bftkit.cli.home.options import DIRECTORY, log_format_option, one_home

@@ -7,8 +7,9 @@ from difflib import get_close_matches
 from itertools import islice
 from typing import Any
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.options import Integer, emit, named_values, print_progress, printable
 from bftkit.cli.replicated.options import Target, target_options
 from bftkit.cli.signals import ends_on_signals, until_signal
@@ -23,7 +24,7 @@ _named = click.option(
 _stale = click.option("--stale", is_flag=True, help="For a query: ask no quorum, so the answer may be out of date.")
 
 
-@click.command()
+@click.command(cls=Command)
 @_words
 @_named
 @_stale
@@ -95,7 +96,7 @@ def _text(value: Any) -> str:
     return text if text.isprintable() else json.dumps(value)
 
 
-@click.command()
+@click.command(cls=Command)
 @_words
 @_named
 @_stale

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 lazy import msgspec
 
 from bftkit.cli.home.options import toml_values

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-import rich_click as click
+import click
 
 from bftkit.cli.home.options import DIRECTORY, one_home
 from bftkit.cli.main import CommandGroup

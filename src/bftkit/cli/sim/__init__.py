@@ -6,7 +6,7 @@ Start with `run.py`. Each schedule is determined by a seed, so it can be replaye
 from collections.abc import Mapping
 from typing import ClassVar
 
-import rich_click as click
+import click
 
 from bftkit.cli.main import LazyGroup
 

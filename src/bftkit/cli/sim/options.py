@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
-import rich_click as click
+import click
 from click import get_current_context
 from click.core import ParameterSource
 

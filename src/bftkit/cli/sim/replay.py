@@ -3,9 +3,10 @@
 from pathlib import Path
 from typing import Any
 
+import click
 import msgspec
-import rich_click as click
 
+from bftkit.cli.help import Command
 from bftkit.cli.main import FINE, UNSAFE
 from bftkit.cli.options import EXISTING_FILE, Integer, emit, json_option, wrapped
 from bftkit.cli.sim.options import case_of, case_options, counts
@@ -14,7 +15,7 @@ lazy from bftkit.testing.simulator.journal import Journal, JournalEntry
 lazy from bftkit.testing.simulator.outcome import Outcome
 
 
-@click.command()
+@click.command(cls=Command)
 @case_options
 @click.option(
     "--decisions",

@@ -3,9 +3,10 @@
 from pathlib import Path
 from typing import Any
 
+import click
 import msgspec
-import rich_click as click
 
+from bftkit.cli.help import Command
 from bftkit.cli.main import FINE, UNSAFE
 from bftkit.cli.options import emit, json_option, progress_of, whole_numbers, wrapped
 from bftkit.cli.signals import ends_on_signals
@@ -37,7 +38,7 @@ def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[in
     return int(part), int(parts)
 
 
-@click.command("run")
+@click.command("run", cls=Command)
 @engine_option
 @click.option(
     "--seeds",

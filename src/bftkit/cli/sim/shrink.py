@@ -3,9 +3,10 @@
 from pathlib import Path
 from typing import Any
 
+import click
 import msgspec
-import rich_click as click
 
+from bftkit.cli.help import Command
 from bftkit.cli.main import FINE
 from bftkit.cli.options import Integer, emit, json_option, progress_of
 from bftkit.cli.signals import ends_on_signals
@@ -14,7 +15,7 @@ lazy from bftkit.testing.campaign.shrink import shrink_case
 lazy from bftkit.testing.simulator.journal import Journal
 
 
-@click.command()
+@click.command(cls=Command)
 @case_options
 @click.option("--runs", default=600, show_default=True, type=Integer(1), help="Maximum number of schedules to try.")
 @click.option("--out", type=click.Path(path_type=Path), help="Output file (default: SEED.case.json).")

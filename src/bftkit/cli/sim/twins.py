@@ -6,9 +6,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import click
 import msgspec
-import rich_click as click
 
+from bftkit.cli.help import Command
 from bftkit.cli.main import FINE, UNSAFE
 from bftkit.cli.options import EXISTING_FILE, Integer, emit, json_option, print_progress, refuse_options, wrapped
 from bftkit.cli.signals import ends_on_signals
@@ -33,7 +34,7 @@ PROGRESS_EVERY_S = 2.0
 """The interval between progress messages, in seconds."""
 
 
-@click.command()
+@click.command(cls=Command)
 @click.option("--engine", default="pbft", show_default=True, help="The engine to test.")
 @click.option("--views", default=3, show_default=True, type=click.IntRange(1, 100), help="Views per scenario.")
 @click.option(
