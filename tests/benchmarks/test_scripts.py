@@ -53,7 +53,7 @@ def test_each_of_the_six_swaps_has_its_own_pause():
     assert (len(rows), rows[0], rows[-1]) == (6, ["hotstuff to pbft", "14", "14"], ["raft to pbft", "10", "10"])
 
 
-@pytest.mark.parametrize("name", [*real.TABLES, "ablation", "etcd"])
+@pytest.mark.parametrize("name", [*real.TABLES, "ablation", "etcd", "idle"])
 def test_each_result_is_published_with_its_version(name):
     assert (places := publishing.places_of(name))
     assert all(re.search(r"bftkit \d", each[0]) for each in places.values() if re.search(r"\d", each[0]))
@@ -96,6 +96,10 @@ def test_a_node_that_has_missed_100_of_200_000_rows_fetches_at_most_a_tenth(tmp_
 class TestWithProcesses:
     def test_catch_up(self):
         assert json.loads(output_of("catch_up --engine raft --blocks 50"))["blocks_per_s"] > 0
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the wakes of each thread")
+    def test_idle(self):
+        assert "| ABCI" in output_of("idle --repeat 1 --seconds 1")
 
     def test_guard(self):
         command = [sys.executable, "-m", "benchmarks.guard", "--runs=1", "--size=1000"]
