@@ -217,7 +217,7 @@ def test_any_failure_of_the_check_is_a_refusal(error):
     def check(data):
         raise error
 
-    assert run_check(check, b"")[1].startswith(type(error).__name__)
+    assert run_check(check, b"").problem.startswith(type(error).__name__)
 
 
 def test_a_huge_sequence_number_is_refused():

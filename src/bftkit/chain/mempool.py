@@ -37,8 +37,6 @@ _RANGES = {
     "rechecks": (1, 1 << 30),
 }
 
-_UNCHECKED = Verdict(None, "it has no verdict")
-
 
 class Receipt:
     """What has become of a submitted transaction on this node. `Mempool.submit` makes receipts.
@@ -248,20 +246,17 @@ class Mempool[T]:
         for start in range(0, len(remaining), step):
             part = remaining[start : start + step]
             hashes = [sha256(data).digest() for data in part]
-            verdicts = {digest: link.intake.verdict_of(digest) for digest in hashes}
-            unknown = {digest: data for digest, data in zip(hashes, part, strict=True) if not verdicts[digest]}
-            if unknown:
+            verdicts = {digest: verdict for digest in hashes if (verdict := link.intake.verdict_of(digest))}
+            if unknown := {digest: data for digest, data in zip(hashes, part, strict=True) if digest not in verdicts}:
                 for digest, verdict in zip(unknown, await link.workers.map(function, [*unknown.values()]), strict=True):
                     verdicts[digest] = verdict
                     link.intake.remember(digest, len(unknown[digest]), verdict)
                 await checkpoint()
-            for data, known in zip(part, map(verdicts.get, hashes), strict=True):
-                value, problem = known or _UNCHECKED
-                if problem:
-                    value, problem = _check_again(function, data)
-                if problem:
-                    raise TransactionRejected(f"transaction {len(values)} is invalid: {problem}")
-                values.append(value)
+            for data, digest in zip(part, hashes, strict=True):
+                verdict = verdicts[digest]
+                if verdict.problem and (verdict := _check_again(function, data)).problem:
+                    raise TransactionRejected(f"transaction {len(values)} is invalid: {verdict.problem}")
+                values.append(verdict.value)
         return values
 
 
@@ -328,12 +323,13 @@ class MempoolLink:
             self._settle(receipt, 0, NotReady("the validator has stopped, and its mempool is lost"))
 
     def _settle(self, receipt: Receipt, height: int, error: TransactionRejected | NotReady | None) -> None:
-        self.unchecked_bytes -= receipt._unchecked_bytes
-        receipt._unchecked_bytes = 0
+        if receipt._unchecked_bytes:
+            self.unchecked_bytes -= receipt._unchecked_bytes
+            receipt._unchecked_bytes = 0
+            self.has_room.notify()
         receipt._height = height
         receipt._error = error
         receipt._changed.notify()
-        self.has_room.notify()
 
 
 def _check_again(function: Callable[[bytes], Verdict], data: bytes) -> Verdict:

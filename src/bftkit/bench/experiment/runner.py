@@ -61,8 +61,10 @@ class Runner(FaultInjector):
         round_s = self._clock.now() - began
         if plan.leader_region:
             self._use(self.place_leader(plan.leader_region))
+        answered = load.answered
         self._clock.wait(plan.warm_up_s)
         if load.answered >= first_round:
+            self._prepare_window(load.answered - answered)
             self._clock.wait(self._random_phase_s(round_s))
 
     def _random_phase_s(self, round_s: float) -> float:
@@ -206,6 +208,9 @@ class Runner(FaultInjector):
     @abstractmethod
     def _start(self) -> None:
         """Start the members, and return when they are ready for the load."""
+
+    def _prepare_window(self, warm_up_calls: int) -> None:
+        """Do what would disturb the measurement, given the number of calls that the warm-up has answered."""
 
     @abstractmethod
     def _submit(self, call: Call) -> None:

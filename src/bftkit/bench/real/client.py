@@ -7,7 +7,7 @@ one, and no task switches take CPU time from the members.
 import selectors
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Protocol
@@ -33,6 +33,9 @@ from bftkit.bench.real.signed import transaction_of
 RETRY_S = 0.05
 """Interval between attempts to reach a member that is down, and between checks that no process has ended."""
 READ_BYTES = 1 << 18
+MAX_SIGNED_AHEAD = 200_000
+MAX_SIGNED_AHEAD_BYTES = 64 << 20
+"""Bounds on the transactions that are signed before they are sent. The further ones are signed when they are due."""
 
 
 class Members(Protocol):
@@ -208,10 +211,22 @@ class Client:
 class SigningClient(Client):
     """Signs each call, and sends it to one validator. If a connection breaks, another validator gets the calls."""
 
+    def __init__(self, testnet: Members, call_bytes: int, streams: Streams = ALL_STREAMS) -> None:
+        super().__init__(testnet, call_bytes, streams)
+        self._signed: dict[Call, bytes] = {}
+        """The messages of calls that have not been sent yet."""
+
+    def sign_ahead(self, answered: Sequence[int], calls: int) -> None:
+        """Sign about so many of the next calls, given the number of answered calls of each stream."""
+        calls = min(calls, MAX_SIGNED_AHEAD, MAX_SIGNED_AHEAD_BYTES // len(self._padding))
+        for stream, first in enumerate(answered):
+            for sequence in range(first + 1, first + 1 + calls // len(answered)):
+                self._signed[stream, sequence] = self._framed((stream, sequence))
+
     def submit(self, call: Call) -> None:
         """Send a call to the member of its stream."""
         if members := [*self.statuses]:
-            self._lines[members[call[0] % len(members)]].unsent += self._framed(call)
+            self._lines[members[call[0] % len(members)]].unsent += self._signed.pop(call, b"") or self._framed(call)
 
     def _framed(self, call: Call) -> bytes:
         on_chain = self._streams.on_chain(call)

@@ -35,6 +35,11 @@ from bftkit.errors import NotReady
 from bftkit.platform import raise_open_file_limit
 lazy from bftkit.bench.real.node import class_files, growth_of
 
+SIGNED_AHEAD_MARGIN = 1.5
+"""How many times faster than in the warm-up the chain may become when the generator no longer signs."""
+RESUME_S = 0.5
+"""How long the load runs again after the generator has paused to sign."""
+
 
 def run_once(plan: RunPlan, log: Callable[[str], None], directory: Path | None = None) -> Run:
     """Measure a temporary chain on this machine, with its files under `directory`. See `run_on`."""
@@ -134,6 +139,14 @@ class RealRun(Runner):
         self._client.connect(self._load)
         if not self._client.wait(TIMEOUT_S, self._client.is_complete):
             raise NotReady(f"the members did not connect to each other within {TIMEOUT_S:g} s; try fewer --validators")
+
+    def _prepare_window(self, warm_up_calls: int) -> None:
+        """Sign the calls of a closed loop now, so that the measurement leaves the CPU to the members."""
+        plan, load = self._plan, self._load
+        if isinstance(self._client, SigningClient) and not plan.rate:
+            expected = warm_up_calls / plan.warm_up_s * (RESUME_S + plan.seconds)
+            self._client.sign_ahead(load.streams, int(SIGNED_AHEAD_MARGIN * expected))
+            self._client.wait(RESUME_S)
 
     def _submit(self, call: Call) -> None:
         self._client.submit(call)

@@ -1,8 +1,7 @@
 """Calls that are individually signed transactions, and pass through the mempool and the workers.
 
 A transaction has its call's two numbers, its sender's key, padding, and a signature of all that. Each stream is a
-sender. Signing takes less time than a validator spends on a transaction outside its workers, so the load generator
-signs while it sends.
+sender.
 """
 
 from collections.abc import Sequence

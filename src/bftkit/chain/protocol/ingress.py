@@ -1,9 +1,9 @@
 """The one path of a node's input: router, bounded priority channels, workers, and then the state machine.
 
-A message is routed by its sender, so each peer's messages of one priority keep their order. A transaction is routed by
-its hash, and `Inboxes` restores its source's order. A worker decodes a message and verifies its signatures (`tasks.py`)
-ahead of the machine, which judges the message itself and finds them in its cache. Whatever no worker has done, or is
-too little for a round trip, is done here.
+A message is routed by its sender, so each peer's messages of one priority keep their order. A worker decodes a message
+and verifies its signatures (`tasks.py`) ahead of the machine, which judges the message itself and finds them in its
+cache. Whatever no worker has done, or is too little for a round trip, is done here. Transactions wait with their
+sources instead of in a channel, and reach the same workers in batches (`mempool/checker.py`).
 """
 
 from collections import Counter
@@ -28,19 +28,13 @@ from bftkit.chain.formats.slices import Slice
 from bftkit.chain.protocol.events import Halt, Input, Output, Received, Scope, Submitted, Tick, Work, Worked
 from bftkit.chain.protocol.handlers.messages import join_slice, would_decode
 from bftkit.chain.protocol.machine import Machine
-from bftkit.chain.protocol.mempool.check import Verdict, run_check
-from bftkit.chain.protocol.mempool.entry import Entry
-from bftkit.core.routing.channel import BULK, CLIENTS, CONTROL, PROPOSALS
+from bftkit.chain.protocol.tasks import MIN_ITEMS
+from bftkit.core.routing.channel import BULK, CONTROL, PROPOSALS
 from bftkit.core.routing.pipeline import WorkerPipeline
+lazy from bftkit.chain.protocol.mempool.checker import Checker
 
 JOB_ITEMS = 64
-"""Maximum number of items in one job. A vote waits for at most one job."""
-
-QUEUED_CHECKS = 48
-"""Number of transactions that may wait in each channel. The others wait with their sources."""
-
-MIN_ITEMS = 8
-"""The fewest signed items that are worth a round trip to a worker."""
+"""Maximum number of messages in one job, and of the transactions that such a job may wait for in a worker."""
 
 MAX_QUEUED = 256
 """Number of queued messages from validators at which the transport must wait."""
@@ -58,10 +52,6 @@ class _Message(msgspec.Struct, frozen=True, gc=False):
 
     priority: int
     event: Received
-
-
-type _Queued = _Message | Entry
-type _Task = Received | bytes | None
 
 
 class Ingress:
@@ -84,18 +74,16 @@ class Ingress:
         self._intake = machine.intake
         self._workers = workers
         self._remember = remember
-        self._pipeline: WorkerPipeline[_Queued] = WorkerPipeline(max(1, workers), _CAPACITIES, JOB_ITEMS)
-        self._most_checks = min(QUEUED_CHECKS * max(1, workers), _CAPACITIES[CLIENTS])  # all may have one shard
-        self._running: dict[int, list[_Queued]] = {}
-        """The job of each busy worker."""
+        self._pipeline: WorkerPipeline[_Message] = WorkerPipeline(max(1, workers), _CAPACITIES, JOB_ITEMS)
+        self._checker = self._intake and Checker(context, self._intake, workers, machine.has_power, self._scope)
+        self._running: dict[int, list[_Message]] = {}
+        """The messages that each worker has."""
         self._bytes = 0
         """The size of the queued messages."""
         self._of_validators = 0
         """The number of those from validators."""
         self._of_others: dict[bytes, int] = {}
         """Their number for each other peer."""
-        self._checks = 0
-        """The number of queued transactions."""
         self._batches: set[bytes] = set()
         """The peers whose batch of transactions has been passed on in this turn."""
         self.has_work: bool = False
@@ -140,7 +128,7 @@ class Ingress:
                 self._meter.charge(event.peer)
                 continue
             if isinstance(event, Worked):
-                self._finish(self._running.pop(event.shard), event, ready)
+                self._on_worked(event, ready)
             elif not isinstance(event, Submitted):
                 ready.append(event)
             elif self._intake is not None:
@@ -192,7 +180,7 @@ class Ingress:
             self._outputs.drop(peer)
 
     def _route_batch(self, event: Received, ready: list[Input]) -> None:
-        """Pass a batch on at once. Its transactions come back one by one, so a flood never fills a channel."""
+        """Pass a batch on at once. Its transactions wait with their source, so a flood never fills a channel."""
         has_room = self._intake is None or self._intake.inboxes.has_room(event.peer)
         if has_room and event.peer not in self._batches:
             self._batches.add(event.peer)
@@ -210,27 +198,28 @@ class Ingress:
         if count:
             self._of_others[event.peer] = count
 
+    # --- Transactions ------------------------------------------------------------------------------------------------
+
     def _has_room_for_checks(self) -> bool:
-        return self._intake is not None and self._intake.inboxes.has_waiting and self._checks < self._most_checks
+        return self._checker is not None and self._checker.has_work
 
     def _queue_checks(self, ready: list[Input]) -> None:
-        if self._intake is None:
-            return
-        entries = self._intake.take(self._most_checks - self._checks)
-        for entry in entries:
-            self._pipeline.submit(entry.hash[:1], CLIENTS, entry)
-        self._checks += len(entries)
-        ready.append(Tick())
+        if self._checker is not None:
+            self._checker.run()
+            self._announce_checks(ready)
+
+    def _announce_checks(self, ready: list[Input]) -> None:
+        """Let the machine begin the stateful check, unless that can wait for more transactions."""
+        if self._intake is not None and self._intake.inboxes.is_release_due and Tick not in map(type, ready):
+            ready.append(Tick())
 
     # --- Jobs --------------------------------------------------------------------------------------------------------
 
-    def _start(self, shard: int, items: list[_Queued], ready: list[Input]) -> None:
+    def _start(self, shard: int, items: list[_Message], ready: list[Input]) -> None:
         """Give a job to its worker, or finish it here if that is quicker."""
-        if self._checks:
-            self._checks -= len([item for item in items if isinstance(item, Entry)])
-        if self._workers:
+        if self._workers and (self._checker is None or self._checker.backlog(shard) <= JOB_ITEMS):
             shipped = Counter[bytes]()
-            tasks = [self._task(item, shipped) for item in items]
+            tasks: list[Received | bytes | None] = [self._task(item, shipped) for item in items]
             if sum(map(_weight, tasks)) >= MIN_ITEMS:
                 self._running[shard] = items
                 self._outputs.append(Work(shard, self._scope(), tasks))
@@ -249,10 +238,8 @@ class Ingress:
             keys=state.validators.keys,
         )
 
-    def _task(self, item: _Queued, shipped: Counter[bytes]) -> _Task:
+    def _task(self, item: _Message, shipped: Counter[bytes]) -> Received | None:
         """Return what a worker should get of an item, if anything."""
-        if isinstance(item, Entry):
-            return None if self._intake is None or self._intake.verdict_of(item.hash) else item.data
         event = item.event
         shipped[event.peer] += 1
         if shipped[event.peer] > _SHIPPED_PER_PEER:
@@ -262,46 +249,34 @@ class Ingress:
         is_signed = item.priority != BULK and has_type(event.data, Vote, Certified, Proposal, EngineMessage)
         return event if is_signed and len(event.data) <= _SHIPPED_BYTES else None
 
-    def _finish(self, items: list[_Queued], worked: Worked, ready: list[Input]) -> None:
-        """Pass on the items of a job, of which a worker has done the first ones."""
+    def _on_worked(self, worked: Worked, ready: list[Input]) -> None:
+        if worked.shard in self._running:
+            self._finish(self._running.pop(worked.shard), worked, ready)
+        elif self._checker is not None:
+            self._checker.on_worked(worked)
+            self._announce_checks(ready)
+
+    def _finish(self, items: list[_Message], worked: Worked, ready: list[Input]) -> None:
+        """Pass on the messages of a job, of which a worker has done the first ones."""
         self._pipeline.complete(worked.shard)
         self._meter.charge(None)
-        has_checked = False
-        for item, result, seconds in zip_longest(items, worked.results, worked.seconds):
-            if isinstance(item, Entry):
-                has_checked = True
-                payer = self._finish_check(item, result)
-                self._meter.charge(payer)
-            else:
-                payer = item.event.peer
-                self._count(item, -1)
-                ready.append(item.event)
-                if result:
-                    for claim in result:
-                        self._remember(*claim)
-                    self._meter.charge(payer)
-            if seconds and payer and payer != self._settings.key:
-                self._meter.spend(payer, seconds)  # the votes of other peers have waited for the worker
-        if has_checked and Tick not in map(type, ready):
-            ready.append(Tick())
-
-    def _finish_check(self, entry: Entry, result: Verdict | None) -> bytes | None:
-        """Note the verdict on a transaction, or find it here. Return the peer that pays for the check, if any."""
-        intake = self._intake
-        if intake is None:
-            return None
-        verdict = result or intake.verdict_of(entry.hash) or run_check(intake.check, entry.data)
-        intake.inboxes.on_checked(entry, verdict)
-        # A correct validator relays valid transactions of any origin, and paying would delay its votes.
-        is_free = not verdict.problem and self.machine.has_power(entry.source)
-        return None if is_free else entry.source
+        for item, claims, seconds in zip_longest(items, worked.results, worked.seconds):
+            peer = item.event.peer
+            self._count(item, -1)
+            ready.append(item.event)
+            if claims:
+                for claim in claims:
+                    self._remember(*claim)
+                self._meter.charge(peer)
+            if seconds:
+                self._meter.spend(peer, seconds)  # the votes of other peers have waited for the worker
 
 
 def _has_halted(outputs: list[Output]) -> bool:
     return bool(outputs) and isinstance(outputs[-1], Halt)
 
 
-def _weight(task: _Task) -> int:
+def _weight(task: Received | bytes | None) -> int:
     """Return how many signed items a task is worth. A long message alone is worth the round trip."""
     if not task:
         return 0

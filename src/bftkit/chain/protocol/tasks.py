@@ -13,6 +13,9 @@ from bftkit.chain.protocol.mempool.check import run_check
 from bftkit.core.engine import EngineSpec
 from bftkit.core.statement import SignedBytes, VerifySignature, statement_bytes
 
+MIN_ITEMS = 8
+"""The fewest signed items that are worth a round trip to a worker."""
+
 # A worker verifies what the machine might discard unseen, so these bound the time that a hostile peer takes there.
 _CLAIMS_PER_VALIDATOR = 2
 _CLAIMS_IN_BLOCKS = 1_024

@@ -47,18 +47,19 @@ class Admitter:
     def _call_each(self, values: list[Any]) -> list[Verdict]:
         verdicts: list[Verdict] = []
         for value, payer in zip(values, self._payers(), strict=True):
-            began = thread_time()
+            began = thread_time() if payer else 0.0  # reading it is a system call
             try:
                 verdicts.append(_checked(self._admit(value)))
             except Exception as error:
                 verdicts.append(_refusal(error))
-            self._charge([payer], began)
+            if payer:
+                self._charge([payer], began)
         return verdicts
 
     async def _await_each(self, values: list[Any]) -> list[Verdict]:
         verdicts: list[Verdict] = []
         for value, payer in zip(values, self._payers(), strict=True):
-            began = thread_time()
+            began = thread_time() if payer else 0.0
             try:
                 verdicts.append(_DEFAULT if self._admit is None else _checked(await self._admit(value)))
             except get_cancelled_exc_class():  # the call ends here, and the others are not to blame
@@ -66,7 +67,8 @@ class Admitter:
             except Exception as error:
                 verdicts.append(_refusal(error))
             finally:
-                self._charge([payer], began)
+                if payer:
+                    self._charge([payer], began)
         return verdicts
 
     async def _admit_together(self, values: list[Any]) -> list[Verdict]:

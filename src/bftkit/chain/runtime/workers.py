@@ -1,4 +1,4 @@
-"""A validator's worker processes, one for each shard of a `WorkerPipeline`.
+"""A validator's worker processes. A worker is sent all its jobs at once, so it need not wait for the event loop.
 
 A worker only saves time. Whatever it has not finished, because it is starting, dead, stuck or unable to import the
 function, goes back to the caller, who applies the same function. So a worker loses no item and changes no result.
@@ -66,11 +66,18 @@ class _Job:
 
 @dataclass
 class _Worker:
-    jobs: deque[_Job] = field(default_factory=deque)
-    """The unfinished jobs, which run in rotation. The first one is running."""
+    unsent: deque[_Job] = field(default_factory=deque)
+    """The jobs whose next items must be sent. A long job comes back here after each answer, so the jobs take turns."""
+    sent: deque[_Job | None] = field(default_factory=deque)
+    """The job of each answer to come, or None if the caller has it back."""
     is_wanted: anyio.Event = field(default_factory=anyio.Event)
-    silent_checks: int | None = None
-    """The number of checks since the running job was sent, or None while the worker is idle."""
+    silent_checks: int = 0
+    """The number of checks for which the next answer has been awaited."""
+
+    def add(self, job: _Job) -> None:
+        """Queue a job for sending."""
+        self.unsent.append(job)
+        self.is_wanted.set()
 
 
 class Workers:
@@ -84,7 +91,7 @@ class Workers:
     def __init__(self, count: int, report: Callable[[str], None] = lambda text: None) -> None:
         self.count: int = count
         self.ready: set[int] = set()
-        """The shards whose worker takes jobs."""
+        """The numbers of the workers that take jobs."""
         self.exits: int = 0
         """Number of unexpected worker exits."""
         self._report = report
@@ -94,12 +101,12 @@ class Workers:
     def submit[T, R](
         self, shard: int, function: Callable[[T], R], items: Sequence[T], done: Callable[[list[R]], None]
     ) -> None:
-        """Give a job to a shard's worker. `done` gets the results of the first items: normally all, but maybe none."""
-        worker = self._workers[shard]
-        worker.is_wanted.set()
-        if shard in self.ready and items:
-            worker.jobs.append(_Job(function, items, done))
+        """Give a job to worker `shard % count`. `done` gets the results of the first items: normally all, or none."""
+        number = shard % self.count
+        if number in self.ready and items:
+            self._workers[number].add(_Job(function, items, done))
         else:
+            self._workers[number].is_wanted.set()
             done([])
 
     async def map[T, R](self, function: Callable[[T], R], items: Sequence[T]) -> list[R]:
@@ -130,13 +137,16 @@ class Workers:
     async def run(self) -> None:
         """Keep the workers alive until cancelled."""
         async with anyio.create_task_group() as tasks:
-            for shard in range(self.count):
-                tasks.start_soon(self._supervise, shard)
+            for number in range(self.count):
+                tasks.start_soon(self._supervise, number)
 
-    async def _supervise(self, shard: int) -> None:
+    async def _supervise(self, number: int) -> None:
         """Restart a worker whenever it exits, unless no worker has ever started."""
-        await self._workers[shard].is_wanted.wait()
+        worker = self._workers[number]
+        await worker.is_wanted.wait()
         while True:
+            worker.sent = deque([None])
+            worker.silent_checks = 0
             with suppress(OSError):
                 # Use a separate session, so that Ctrl-C in a terminal reaches only the node.
                 async with (
@@ -145,68 +155,80 @@ class Workers:
                     ) as process,
                     anyio.create_task_group() as tasks,
                 ):
-                    tasks.start_soon(self._watch, shard, process)
+                    tasks.start_soon(self._watch, number, process)
                     with suppress(OSError, anyio.IncompleteRead, anyio.BrokenResourceError):
                         if process.stdin is not None and process.stdout is not None:
-                            await self._use(shard, process.stdin, BufferedByteReceiveStream(process.stdout))
+                            tasks.start_soon(self._send, worker, process.stdin)
+                            await self._receive(number, BufferedByteReceiveStream(process.stdout))
                     tasks.cancel_scope.cancel()
             if not self._has_started:
                 self._report("the workers cannot start, so this process does their work")
                 return
             self.exits += 1
-            self._report(f"worker {shard} has exited, and is started again")
+            self._report(f"worker {number} has exited, and is started again")
             await anyio.sleep(RESTART_S)
 
-    async def _watch(self, shard: int, process: Process) -> None:
-        worker = self._workers[shard]
+    async def _watch(self, number: int, process: Process) -> None:
+        worker = self._workers[number]
         try:
-            while (worker.silent_checks or 0) < KILLED_AFTER:
+            while worker.silent_checks < KILLED_AFTER:
                 await anyio.sleep(WATCH_S)
-                if worker.silent_checks is not None:
+                if worker.sent:
                     worker.silent_checks += 1
-                if worker.silent_checks == OVERDUE_AFTER and shard in self.ready:
-                    self._report(f"worker {shard} does not answer, so this process does its work")
-                    self._give_back(shard)
+                if worker.silent_checks == OVERDUE_AFTER and number in self.ready:
+                    self._report(f"worker {number} does not answer, so this process does its work")
+                    self._give_back(number)
         finally:
             with suppress(ProcessLookupError):
                 process.kill()
 
-    def _give_back(self, shard: int) -> None:
-        self.ready.discard(shard)
-        jobs = self._workers[shard].jobs
-        while jobs:
-            job = jobs.popleft()
+    def _give_back(self, number: int) -> None:
+        self.ready.discard(number)
+        worker = self._workers[number]
+        jobs = [*filter(None, worker.sent), *worker.unsent]
+        worker.sent = deque([None] * len(worker.sent))
+        worker.unsent.clear()
+        for job in jobs:
             job.done(job.results)
 
-    async def _use(self, shard: int, requests: ByteSendStream, answers: BufferedByteReceiveStream) -> None:
-        worker = self._workers[shard]
-
-        async def ask(request: bytes) -> bytes:
-            worker.silent_checks = 0
-            await requests.send(request)
-            answer = await answers.receive_exactly(int.from_bytes(await answers.receive_exactly(LENGTH_BYTES)))
-            worker.silent_checks = None
-            return answer
-
-        try:
-            await ask(framed(([str(Path(each).absolute()) for each in sys.path], sys.getrecursionlimit())))
-            self._has_started = True
+    async def _send(self, worker: _Worker, requests: ByteSendStream) -> None:
+        """Write to a worker until cancelled. If the pipe breaks, the worker's exit ends `_receive`."""
+        with suppress(OSError, anyio.BrokenResourceError):
+            await requests.send(framed(([str(Path(each).absolute()) for each in sys.path], sys.getrecursionlimit())))
             while True:
-                self.ready.add(shard)
-                if not worker.jobs:
+                if not worker.unsent:
                     worker.is_wanted = anyio.Event()
                     await worker.is_wanted.wait()
-                    continue
-                job = worker.jobs[0]
-                request = _attempt(framed, (job.function, job.items[len(job.results) : len(job.results) + _SENT_ITEMS]))
-                answer = request if isinstance(request, str) else _attempt(pickle.loads, await ask(request))
-                if worker.jobs:  # otherwise the answer is overdue
-                    self._on_answer(worker, answer)
-        finally:
-            self._give_back(shard)
+                elif data := b"".join([self._request(worker) for _ in range(len(worker.unsent))]):
+                    await requests.send(data)
 
-    def _on_answer(self, worker: _Worker, answer: list[Any] | str) -> None:
-        job = worker.jobs.popleft()
+    def _request(self, worker: _Worker) -> bytes:
+        """Return the request for the next items of the first unsent job, or give that job back."""
+        job = worker.unsent.popleft()
+        start = len(job.results)
+        request: bytes | str = _attempt(framed, (job.function, job.items[start : start + _SENT_ITEMS]))
+        if isinstance(request, str):
+            self._on_answer(worker, job, request)
+            return b""
+        worker.sent.append(job)
+        return request
+
+    async def _receive(self, number: int, answers: BufferedByteReceiveStream) -> None:
+        """Read a worker's answers until it exits. The first one says that it has started."""
+        worker = self._workers[number]
+        try:
+            while True:
+                answer = await answers.receive_exactly(int.from_bytes(await answers.receive_exactly(LENGTH_BYTES)))
+                self._has_started = True
+                worker.silent_checks = 0
+                if job := worker.sent.popleft():
+                    self._on_answer(worker, job, _attempt(pickle.loads, answer))
+                if not worker.sent:
+                    self.ready.add(number)
+        finally:
+            self._give_back(number)
+
+    def _on_answer(self, worker: _Worker, job: _Job, answer: list[Any] | str) -> None:
         if isinstance(answer, str):
             advice = "a function must be defined at the top level of a module other than __main__"
             self._report(f"this process runs a job that has failed in a worker with {answer} ({advice})")
@@ -215,7 +237,7 @@ class Workers:
         if isinstance(answer, str) or len(job.results) == len(job.items):
             job.done(job.results)
         else:
-            worker.jobs.append(job)
+            worker.add(job)
 
 
 def _attempt(function: Callable[[Any], Any], value: Any) -> Any:

@@ -144,7 +144,7 @@ def test_new_keys_cannot_lengthen_a_stateful_check_or_starve_each_other():
         transactions = tuple(b"%d.%d" % (peer, number) for number in range(20))
         intake.inboxes.on_batch(peer.to_bytes(32), Transactions(1, transactions), has_power=False)
     for entry in intake.take(10_000):
-        intake.inboxes.on_checked(entry, Verdict(entry.source, ""))
+        intake.inboxes.on_checked([entry], [Verdict(entry.source, "")])
     sources = []
     while call := intake.next_call():
         assert len(call.values) <= 32
@@ -160,7 +160,7 @@ def test_batches_that_wait_for_the_stateful_check_lock_no_peer_out():
         transactions = (b"%d" % peer, b"shared", *(b"%d.%d" % (peer, number) for number in range(5)))
         intake.inboxes.on_batch(peer.to_bytes(32), Transactions(1, transactions), has_power=False)
         for entry in intake.take(10_000):
-            intake.inboxes.on_checked(entry, Verdict(entry.data, ""))
+            intake.inboxes.on_checked([entry], [Verdict(entry.data, "")])
         return not intake.inboxes.has_room(peer.to_bytes(32))
 
     assert [send(peer) for peer in range(MAX_OTHER_BATCHES + 1)] == [True] * MAX_OTHER_BATCHES + [False]

@@ -4,6 +4,7 @@ The way of a transaction:
 
 * `intake.py`: the checks that it must pass, and why it leaves the pool again.
 * `inboxes.py`: where it waits with its source until then.
+* `checker.py`: whether a worker or the node runs its stateless check.
 * `entrance.py`: whether the chain could commit it soon.
 * `pool.py`, `entry.py`: the admitted transactions and their eviction; one transaction, and the queue of its sender.
 * `ranking.py`: the orders in which the senders are selected.

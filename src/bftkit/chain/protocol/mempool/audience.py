@@ -63,7 +63,7 @@ class Audience:
         self._was_long = len(block.payload) > WHOLE_BYTES
         if entries:
             self._executed_at = self._clock.now
-            self._waits_ms.append(self._executed_at - max(each.admitted_at for each in entries))
+            self._waits_ms.append(self._executed_at - max([each.admitted_at for each in entries]))
 
     def of_validator(self, state: ChainState, epoch: Epoch, next_block_at: int, *, is_term_over: bool) -> Receivers:
         """Return the receivers of a validator, given when the last block and the pause after it have ended."""

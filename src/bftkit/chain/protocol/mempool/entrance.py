@@ -8,6 +8,7 @@ has stopped.
 
 from collections import deque
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from bftkit.chain.protocol.context import Context
@@ -87,12 +88,13 @@ class Entrance:
     def _oldest_waiting(self, taken: Sequence[Entry]) -> Entry | None:
         """Return the oldest transaction that waits for its turn, and forget the earlier ones."""
         waiting = self._waiting
-        newest = max(taken, key=lambda entry: entry.arrival, default=None)
+        newest = max(taken, key=attrgetter("arrival"), default=None)
         while waiting:
             entry = waiting[0]
-            is_passed_over = newest is not None and newest.arrival > entry.arrival and newest.floor <= entry.floor
-            if entry.data and entry.rank().is_usable and not is_passed_over:
-                return entry
+            if entry.data and entry.is_usable:
+                is_passed_over = newest is not None and newest.arrival > entry.arrival and newest.floor <= entry.floor
+                if not is_passed_over:
+                    return entry
             waiting.popleft()
         return None
 

@@ -1,10 +1,12 @@
 """The records that the parts of the mempool share: one transaction, and the queue of one sender's transactions."""
 
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
+
+import msgspec
 
 from bftkit.chain.protocol.mempool.check import Verdict
 
@@ -22,13 +24,12 @@ class Rank(NamedTuple):
     """An entry's place in the order of eviction. The worst entry has the lowest."""
 
     is_usable: bool
-    """Whether it is ready, and its sender has not been set aside for it."""
     floor: int
     negated_arrival: int
     entry: Entry
 
 
-class Ticket(NamedTuple):
+class Ticket(msgspec.Struct, frozen=True, order=True):
     """An entry's place in the order of selection. The best entry has the lowest."""
 
     is_held: bool
@@ -113,11 +114,16 @@ class Entry:
 
     def follow(self, previous: Entry | None) -> None:
         """Find the floor, given the sender's previous transaction."""
-        self.floor = self.priority if previous is None else min(self.priority, previous.floor)
+        self.floor = self.priority if previous is None or self.priority < previous.floor else previous.floor
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it is ready, and its sender has not been set aside for it."""
+        return self.is_ready and not self.queue.hold_ms
 
     def rank(self) -> Rank:
         """Return its place in the order of eviction, as of now."""
-        return Rank(self.is_ready and not self.queue.hold_ms, self.floor, -self.arrival, self)
+        return Rank(self.is_usable, self.floor, -self.arrival, self)
 
 
 @dataclass(slots=True, eq=False)
@@ -157,8 +163,8 @@ class SenderQueue:
         """Return the entry with an index, if there is one and it is ready."""
         if index >= len(self.order):
             return None
-        entry = self.entries[self.order[index]]
-        return entry if entry.is_ready else None
+        position = self.order[index]
+        return self.entries[position] if self.expected is None or position < self.gap else None
 
     def __iter__(self) -> Iterator[Entry]:
         """Yield the ready entries in order."""
@@ -185,9 +191,10 @@ class SenderQueue:
 
     def insert(self, entry: Entry, replaced_gap: int | None) -> None:
         """Add an entry. If it replaces one, its successors stay as they were until their next recheck."""
-        entry.follow(self.before(entry))
+        index = bisect_left(self.order, entry.position)
+        entry.follow(self.entries[self.order[index - 1]] if index else None)
         self.entries[entry.position] = entry
-        insort(self.order, entry.position)
+        self.order.insert(index, entry.position)
         if replaced_gap is not None:
             self.gap = replaced_gap
 
@@ -200,16 +207,16 @@ class SenderQueue:
         elif self.expected is not None and self.expected <= entry.position < self.gap:
             self.gap = entry.position
 
-    def expect(self, sequence: int | None) -> None:
-        """Note the number that the state expects, and find the gap."""
-        if sequence != self.expected:
+    def expect(self, sequence: int | None) -> bool:
+        """Note the number that the state expects, find the gap, and return whether that number is new."""
+        is_new = sequence != self.expected
+        if is_new:
             self.expected = sequence
             self.gap = sequence or 0
-        if sequence is None:
-            return
-        while entry := self.entries.get(self.gap):
-            entry.follow(self.entries.get(self.gap - 1))
+        while sequence is not None and self.gap in self.entries:
+            self.entries[self.gap].follow(self.entries.get(self.gap - 1))
             self.gap += 1
+        return is_new
 
 
 def first_batch(entries: list[Entry], limit: int) -> list[Entry]:

@@ -187,13 +187,15 @@ class Inboxes:
             inbox.taken.append(entry)
             return None
         entry = self.pending[digest] = Entry(digest, data, inbox.key, self._verdicts.get(digest))
-        entry.payer = None if inbox.has_power else inbox.key
+        if not inbox.has_power:
+            entry.payer = inbox.key
         inbox.taken.append(entry)
         return entry if entry.verdict is None else None
 
-    def on_checked(self, entry: Entry, verdict: Verdict) -> None:
-        """Note the outcome of the stateless check."""
-        entry.verdict = verdict
+    def on_checked(self, entries: list[Entry], verdicts: list[Verdict]) -> None:
+        """Note the outcomes of the stateless check."""
+        for entry, verdict in zip(entries, verdicts, strict=True):
+            entry.verdict = verdict
         self.has_news = True
 
     # --- The stateful check ------------------------------------------------------------------------------------------
@@ -201,6 +203,16 @@ class Inboxes:
     def note_news(self) -> None:
         """Make sure that the inboxes are looked at again."""
         self.has_news = True
+
+    @property
+    def is_release_due(self) -> bool:
+        """Whether the checked transactions should not wait for more, although one call for many is cheaper.
+
+        They wait only while each source has power and further ones, and at most for the machine's next input.
+        """
+        if len(self.pending) >= MAX_ADMITTED:
+            return True
+        return not all(inbox.has_power and inbox.waiting for inbox in self.by_source.values())
 
     def release(self) -> list[Entry]:
         """Return the next transactions for the stateful check, with an equal share for each source."""

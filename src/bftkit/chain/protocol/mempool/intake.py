@@ -107,7 +107,7 @@ class Intake:
             entry.note_copy(inbox.key, has_power=inbox.has_power)
             if inbox.has_power:  # that validator may be waiting for a block with it
                 self.pool.ranking.forgive(entry.queue)
-        elif reason := outcomes.why_banned(digest):
+        elif digest in outcomes.banned and (reason := outcomes.why_banned(digest)):
             outcomes.on_dropped(digest, reason)
         elif not 0 < length <= max_length:
             outcomes.on_dropped(digest, f"it has {length:,} bytes, but the limits are 1 and {max_length:,}")
@@ -141,12 +141,14 @@ class Intake:
         """Return the stateful check for some stale transactions, and for those that have passed the stateless one."""
         if not (self.inboxes.has_news or self._rechecks):
             return None
-        due = self.pool.stale(self._rechecks, self._rechecks * RECHECK_BYTES)
-        stale = first_batch(due, len(due))
-        self._rechecks = len(due) - len(stale)
-        has_suspect = any(each.batch_limit <= len(stale) for each in stale)
-        if self._rechecks or has_suspect:
-            return self._ask(stale, [])
+        stale: list[Entry] = []
+        if self._rechecks:
+            due = self.pool.stale(self._rechecks, self._rechecks * RECHECK_BYTES)
+            stale = first_batch(due, len(due))
+            self._rechecks = len(due) - len(stale)
+            has_suspect = bool(stale) and min(map(attrgetter("batch_limit"), stale)) <= len(stale)
+            if self._rechecks or has_suspect:
+                return self._ask(stale, [])
         new = self._take_new()
         if new or stale:
             return self._ask(stale, new)
@@ -209,8 +211,8 @@ class Intake:
         if not answers:
             stale = self._suspect(stale, len(stale) + len(new))
             answers = ["admit has not returned in time"] * (len(stale) + len(new))
-        if fault := next((each for each in answers if isinstance(each, ApplicationError)), None):
-            self._outputs.report("admit-failed", f"refused a transaction: {fault}")
+        if faults := [each for each in answers if isinstance(each, ApplicationError)]:
+            self._outputs.report("admit-failed", f"refused a transaction: {faults[0]}")
         admissions = [each if isinstance(each, Admission) else str(each) for each in answers]
         for_stale = admissions[: len(stale)]
         for_new = admissions[len(stale) :]
@@ -238,7 +240,7 @@ class Intake:
             return  # it has waited for another call, and a block has come first
         if isinstance(admission, str):
             outcomes.on_dropped(entry.hash, admission)
-        elif reason := outcomes.why_banned(entry.hash):
+        elif entry.hash in outcomes.banned and (reason := outcomes.why_banned(entry.hash)):
             outcomes.on_dropped(entry.hash, reason)
         else:
             entry.admitted_at = entry.repeated_at = self._clock.now
@@ -300,12 +302,11 @@ class Intake:
         entries = self.pool.entries
         hashes = self.payloads.take(block)
         kept = {sha256(data).digest() for data in unapplied}
-        applied = [digest for digest in hashes if digest not in kept]
+        applied = [digest for digest in hashes if digest not in kept] if kept else hashes
         self.outcomes.on_executed(applied)
-        removed = [entries[digest] for digest in dict.fromkeys(applied) if digest in entries]
+        removed = list(dict.fromkeys([entries[digest] for digest in applied if digest in entries]))
         held_bytes = self.pool.own_bytes
-        for entry in removed:
-            self.pool.remove(entry)
+        self.pool.remove_all(removed)
         own = [entry for entry in removed if entry.source == self._own]
         self._entrance.on_executed(own, held_bytes - self.pool.own_bytes)
         if kept and block.proposer == self._own:  # another proposer must not be able to delay a transaction
@@ -340,8 +341,7 @@ class Intake:
         """Drop all transactions, because the blocks that a snapshot has replaced may have any of them."""
         reason = "this node has skipped blocks by restoring a snapshot, so the transaction may be final"
         self.outcomes.drop_uncommitted(reason)
-        for entry in list(self.pool.entries.values()):
-            self.pool.remove(entry, reason)
+        self.pool.remove_all(list(self.pool.entries.values()), reason)
         self.on_committed(0)
 
     def tick(self) -> bool:

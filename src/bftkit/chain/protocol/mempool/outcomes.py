@@ -70,10 +70,12 @@ class Outcomes:
 
     def on_committed(self, height: int) -> None:
         """Report the executed block's transactions as final, except those that were taken back."""
-        for digest in self._executed:
-            if digest in self.final:
-                self.final[digest] = height
-                self.tell(digest, height=height)
+        final = self.final
+        committed = [digest for digest in self._executed if digest in final]
+        for digest in committed:
+            final[digest] = height
+        for digest in filter(self._watched.__contains__, committed):
+            self.tell(digest, height=height)
 
     def drop_uncommitted(self, reason: str) -> None:
         """Give up the transactions of an executed block that will not be committed."""
@@ -89,7 +91,7 @@ class Outcomes:
 
     def forget_oldest(self) -> None:
         """Keep the number of final transactions within its bound."""
-        while len(self.final) > REMEMBERED:
+        for _ in range(len(self.final) - REMEMBERED):
             self.final.popitem(last=False)
 
     # --- Bans --------------------------------------------------------------------------------------------------------

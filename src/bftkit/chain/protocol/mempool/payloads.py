@@ -28,7 +28,8 @@ class Payloads:
         return cast("list[bytes]", verdict.value)
 
     def _list_transactions(self, payload: bytes) -> list[bytes]:
-        return [b"".join([each]) for each in self._split(payload)]  # `join` refuses all but bytes, and copies nothing
+        # `join` refuses all but bytes and their like.
+        return [each if type(each) is bytes else b"".join([each]) for each in self._split(payload)]
 
     def pending_hashes(self, pending: Sequence[Block]) -> set[bytes]:
         """Return the hashes of the transactions in some blocks, and forget all other blocks."""

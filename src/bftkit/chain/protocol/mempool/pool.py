@@ -6,11 +6,11 @@ the largest source, and then the newest. A source that exceeds its share loses i
 against the next peer that has sent it, if there is one. So a peer gains nothing by sending a transaction first.
 
 No work for a block is proportional to the size of the pool. The heaps keep outdated items, which are skipped, and are
-rebuilt when those are the majority.
+rebuilt when those are the majority. A source ranks its entries only once one of them must be evicted.
 """
 
 from bisect import insort
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
@@ -35,6 +35,7 @@ _SHARED_SOURCE = b""
 """The key of the source that peers without power share when there are too many."""
 
 _ARRIVAL = attrgetter("arrival")
+_SENDER_TYPES = bytes, str, type(None)
 
 
 class Admission(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -57,12 +58,12 @@ class Admission(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     next_sequence: int | None = None
 
     def __post_init__(self) -> None:
-        numbers = self.priority, self.sequence or 0, self.next_sequence or 0
-        if set(map(type, numbers)) != {int} or type(self.sender) not in (bytes, str, type(None)):
+        sequence = self.sequence
+        expected = self.next_sequence
+        are_integers = type(self.priority) is type(sequence or 0) is type(expected or 0) is int
+        if not are_integers or type(self.sender) not in _SENDER_TYPES:
             raise TypeError("priority, sequence and next_sequence must be integers, and sender bytes or a string")
-        lacks_sender = self.sequence is not None and self.sender is None
-        lacks_sequence = self.next_sequence is not None and self.sequence is None
-        if lacks_sender or lacks_sequence:
+        if (sequence is not None and self.sender is None) or (expected is not None and sequence is None):
             raise TypeError("next_sequence needs a sequence, which needs a sender")
 
 
@@ -76,9 +77,21 @@ class Source:
     log: list[Entry] = field(default_factory=list)
     """In the order of their arrival."""
     heap: list[Rank] = field(default_factory=list)
+    """In the order of eviction, or empty until `worst` needs it."""
+
+    def rank(self, entry: Entry) -> None:
+        """Note an entry that is new, or whose rank may have fallen."""
+        if self.heap:
+            heappush(self.heap, entry.rank())
+            if len(self.heap) > 4 * self.count:
+                self.heap = []
 
     def worst(self) -> Entry:
         """Return the entry to evict first."""
+        if not self.heap:
+            self.forget_departed()
+            self.heap = [entry.rank() for entry in self.log]
+            heapify(self.heap)
         while True:
             noted = self.heap[0]
             entry = noted.entry
@@ -95,11 +108,10 @@ class Source:
         worst = self.worst().rank()
         return worst.is_usable, worst.floor, -self.size
 
-    def rebuild(self) -> None:
-        """Forget the entries that have left, and rank the others again."""
-        self.log = [entry for entry in dict.fromkeys(self.log) if entry.data and entry.source == self.key]
-        self.heap = [entry.rank() for entry in self.log]
-        heapify(self.heap)
+    def forget_departed(self) -> None:
+        """Forget the entries that have left."""
+        self.log = list(dict.fromkeys([entry for entry in self.log if entry.data and entry.source == self.key]))
+        self.heap = []
 
 
 class Pool:
@@ -117,6 +129,7 @@ class Pool:
     ) -> None:
         self._own = own
         self._max_bytes = max_bytes
+        self._max_share = max_bytes // PEER_DIVISOR
         self._max_per_sender = max_per_sender
         self._on_dropped = on_dropped
         self.entries: OrderedDict[bytes, Entry] = OrderedDict()
@@ -150,80 +163,88 @@ class Pool:
             self._on_dropped(entry.hash, problem)
             return
         sequence = admission.sequence
-        key: Hashable = admission.sender, sequence is None  # a sender's numbered transactions have their own queue
-        rival = self._queues[key].entries.get(sequence) if sequence is not None and key in self._queues else None
+        # A sender's numbered transactions have their own queue.
+        key = self.arrivals + 1 if admission.sender is None else (admission.sender, sequence is None)
+        queue = self._queues.get(key)
         replaced_gap = None
-        if rival is not None:
+        if queue is not None and sequence is not None and sequence in queue.entries:
+            rival = queue.entries[sequence]
             if rival.priority >= admission.priority:
                 self._on_dropped(entry.hash, "another transaction has its sequence number and no lower priority")
                 return
-            replaced_gap = rival.queue.gap
+            replaced_gap = queue.gap
             self.remove(rival, "a transaction with a higher priority has replaced it")
-        self.arrivals += 1
-        if admission.sender is None:
-            key = self.arrivals
-        queue = self._queues.get(key)
+            queue = self._queues.get(key)
         if queue is None:
             queue = self._queues[key] = SenderQueue(key)
+        self.arrivals += 1
         entry.queue = queue
         entry.arrival = self.arrivals
         entry.priority = admission.priority
         entry.position = entry.arrival if sequence is None else sequence
         entry.checked_in = self.version
         queue.insert(entry, replaced_gap)
-        queue.expect(admission.next_sequence)
+        has_moved = queue.expect(admission.next_sequence)
         if queue.is_first(entry):
             self.ranking.on_new_first(queue)
-        self.ranking.place(queue)
+        elif has_moved or queue.ticket is None:
+            self.ranking.place(queue)
         self.entries[entry.hash] = entry
         self._checks[entry] = None
-        source = self._charge(entry, entry.source, has_power=has_power)
-        self._enforce_limits(queue, source)
+        self._enforce_limits(queue, self._charge(entry, entry.source, has_power=has_power))
 
     def _charge(self, entry: Entry, key: bytes, *, has_power: bool) -> Source:
         """Count an entry against a peer, and return that peer's source."""
-        has_own_share = has_power or key in self.sources or len(self.sources) < MAX_SOURCES
-        entry.source = key if has_own_share else _SHARED_SOURCE
-        source = self.sources.get(entry.source)
+        source = self.sources.get(key)
         if source is None:
-            source = self.sources[entry.source] = Source(entry.source)
+            key = key if has_power or len(self.sources) < MAX_SOURCES else _SHARED_SOURCE
+            source = self.sources.setdefault(key, Source(key))
+        entry.source = key
         size = entry.size
         self.size += size
         source.size += size
         source.count += 1
-        insort(source.log, entry, key=_ARRIVAL)
-        heappush(source.heap, entry.rank())
+        if entry.arrival == self.arrivals:
+            source.log.append(entry)
+        else:
+            insort(source.log, entry, key=_ARRIVAL)
+        source.rank(entry)
         return source
 
-    def _discharge(self, source: Source, size: int) -> None:
-        """Stop counting an entry that has left a source."""
+    def _discharge(self, source: Source, count: int, size: int) -> None:
+        """Stop counting some entries that have left a source."""
         self.size -= size
         source.size -= size
-        source.count -= 1
+        source.count -= count
         if not source.count:
             del self.sources[source.key]
         elif len(source.log) > 2 * source.count:
-            source.rebuild()
+            source.forget_departed()
 
     def _enforce_limits(self, queue: SenderQueue, source: Source) -> None:
         """Evict until the limits hold for the sender and the source that have grown, and for the whole pool."""
         if len(queue.entries) > self._max_per_sender:
             self.remove(queue.entries[queue.order[-1]], "its sender has too many pending transactions")
+        if source.size > self._max_share:
+            self._enforce_shares(source)
+        while self.size > self._max_bytes:
+            self._evict(min(self.sources.values(), key=Source.eviction_order).worst())
+
+    def _enforce_shares(self, source: Source) -> None:
+        """Take a peer's surplus from it, and from each further peer against which some of that then counts."""
         grown = [source]
         while grown:
             source = grown[-1]
-            if source.key == self._own or source.size <= self._max_bytes // PEER_DIVISOR:
+            if source.key == self._own or source.size <= self._max_share:
                 grown.pop()
                 continue
             worst = source.worst()
             if worst.other_sources:
                 key = worst.take_next_source()
                 grown.append(self._charge(worst, key, has_power=key == self._own))
-                self._discharge(source, worst.size)
+                self._discharge(source, 1, worst.size)
             else:
                 self._evict(worst)
-        while self.size > self._max_bytes:
-            self._evict(min(self.sources.values(), key=Source.eviction_order).worst())
 
     def shed_own(self) -> None:
         """Evict the worst of this node's own transactions, of which the chain cannot take so many in time."""
@@ -231,25 +252,35 @@ class Pool:
 
     def _evict(self, entry: Entry, reason: str = OUTRANKED) -> None:
         """Remove an entry, and the ready ones that cannot be proposed without it."""
-        for each in (entry, *entry.queue.dependants(entry)):
-            self.remove(each, reason)
+        self.remove_all([entry, *entry.queue.dependants(entry)], reason)
 
     def remove(self, entry: Entry, reason: str = "") -> None:
         """Remove an entry. With a reason, it counts as dropped, and otherwise as final."""
-        queue = entry.queue
-        size = entry.size
-        del self.entries[entry.hash]
-        del self._checks[entry]
-        if queue.is_first(entry):
-            self.ranking.on_first_removed(queue)
-        queue.remove(entry, is_final=not reason)
-        if not queue.entries:
-            del self._queues[queue.key]
-        self.ranking.place(queue)
-        entry.data = b""
-        entry.verdict = None
-        self._discharge(self.sources[entry.source], size)
-        if reason:
+        self.remove_all([entry], reason)
+
+    def remove_all(self, entries: list[Entry], reason: str = "") -> None:
+        """Remove several entries likewise. Each of their senders and sources is brought up to date once."""
+        has_lost_first: dict[SenderQueue, bool] = {}
+        sizes: defaultdict[bytes, list[int]] = defaultdict(list)
+        for entry in entries:
+            queue = entry.queue
+            del self.entries[entry.hash]
+            del self._checks[entry]
+            has_lost_first[queue] = has_lost_first.pop(queue, False) or queue.is_first(entry)
+            queue.remove(entry, is_final=not reason)
+            sizes[entry.source].append(entry.size)
+            entry.data = b""
+            entry.verdict = None
+        for queue, is_first_removed in has_lost_first.items():
+            if not queue.entries:
+                del self._queues[queue.key]
+            if is_first_removed:
+                self.ranking.on_first_removed(queue)
+            else:
+                self.ranking.place(queue)
+        for key, each in sizes.items():
+            self._discharge(self.sources[key], len(each), sum(each))
+        for entry in entries if reason else ():
             self._on_dropped(entry.hash, reason)
 
     def set_aside(self, queue: SenderQueue, now: int, hold_ms: int, problem: str) -> None:
@@ -258,13 +289,7 @@ class Pool:
         self.ranking.set_aside(queue, now, hold_ms, problem)
         if is_first_time:
             for entry in queue.entries.values():
-                self._rank_again(entry)
-
-    def _rank_again(self, entry: Entry) -> None:
-        source = self.sources[entry.source]
-        heappush(source.heap, entry.rank())
-        if len(source.heap) > 4 * source.count:
-            source.rebuild()
+                self.sources[entry.source].rank(entry)
 
     # --- The stateful check after a block ----------------------------------------------------------------------------
 
@@ -296,13 +321,20 @@ class Pool:
             elif problem := _sequence_problem(admission):
                 self.remove(entry, problem)
             else:
-                entry.priority = admission.priority
-                entry.checked_in = self.version
-                entry.queue.expect(admission.next_sequence)
-                entry.follow(entry.queue.before(entry))
-                self._checks.move_to_end(entry)
-                self.ranking.place(entry.queue)
-                self._rank_again(entry)
+                self._confirm(entry, admission)
+
+    def _confirm(self, entry: Entry, admission: Admission) -> None:
+        """Note that an entry has passed its recheck, which seldom changes its place."""
+        queue = entry.queue
+        is_reranked = entry.priority != admission.priority
+        entry.priority = admission.priority
+        entry.checked_in = self.version
+        self._checks.move_to_end(entry)
+        has_moved = queue.expect(admission.next_sequence)
+        entry.follow(queue.before(entry))
+        if is_reranked or has_moved or queue.ticket is None:
+            self.ranking.place(queue)
+        self.sources[entry.source].rank(entry)
 
 
 def _sequence_problem(admission: Admission) -> str | None:

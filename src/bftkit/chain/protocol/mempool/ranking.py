@@ -113,6 +113,7 @@ class Ranking:
         """End a hold after an omission, because `propose` may take the transaction that now comes first."""
         if not queue.problem:
             queue.end_hold()
+        self.place(queue)
 
     def on_first_removed(self, queue: SenderQueue) -> None:
         """Forget what `propose` has done with the transaction that has left. Its sender goes to the back."""
@@ -120,6 +121,7 @@ class Ranking:
         queue.hold_ms = 0
         queue.problem = ""
         self.rotation.pop(queue, None)
+        self.place(queue)
 
     def hold(self, queue: SenderQueue, until: int) -> None:
         """Put a sender behind all priorities for a while, or until its first transaction has left."""
