@@ -1,4 +1,4 @@
-"""Make the tables that come from `bftkit bench run`: `python -m benchmarks.real [overview] [signed] [swaps]`."""
+"""Make the tables that come from `bftkit bench run`: `python -m benchmarks.real NAME...`."""
 
 from collections import defaultdict
 from collections.abc import Callable
@@ -18,6 +18,8 @@ from bftkit.cli.bench.output import as_text
 TOUR = ("raft", "pbft", "hotstuff", "raft", "hotstuff", "pbft", "raft")
 """A sequence of engines that has each of the six swaps once."""
 SWAP_CALLERS = 60
+WORKER_CALLERS = 2_000
+"""Enough for the worker to have transactions while the validator makes a block of others."""
 SIGNED_COLUMNS = "workers", "transactions per second", "kB/s", "median ms", "validators' CPU ms for each", "client's"
 
 
@@ -33,6 +35,15 @@ def signed(repeat: int, seconds: int) -> list[str]:
     words = "run", "--workload=signed", "--engine=raft,pbft,hotstuff", "--workers=0,1"
     runs = bench(*words, f"--seconds={seconds}", f"--repeat={repeat}").runs
     return [markdown([f"{runs[0].outstanding} callers", *SIGNED_COLUMNS], [*map(signed_row, runs)]), origin(repeat)]
+
+
+def worker(repeat: int, seconds: int) -> list[str]:
+    """Return the table for a lone validator, which leaves a core to its worker."""
+    words = "run", "--workload=signed", "--engine=pbft", "--validators=1", "--workers=0,1"
+    without, with_one = bench(*words, f"--callers={WORKER_CALLERS}", f"--seconds={seconds}", f"--repeat={repeat}").runs
+    table = markdown([f"{WORKER_CALLERS:,} callers", *SIGNED_COLUMNS], [signed_row(without), signed_row(with_one)])
+    gain = with_one.throughput_tx_s / without.throughput_tx_s
+    return [table, f"One worker gives {gain:.2f} times the transactions. {origin(repeat)}"]
 
 
 def signed_row(run: Run) -> list[str]:
@@ -61,7 +72,12 @@ def swaps(repeat: int, seconds: int) -> list[str]:
     return [markdown(head, swap_rows(run)), f"The median call took {rounded(run.latency_ms.p50)} ms. {origin(repeat)}"]
 
 
-TABLES: dict[str, Callable[[int, int], list[str]]] = {"overview": overview, "signed": signed, "swaps": swaps}
+TABLES: dict[str, Callable[[int, int], list[str]]] = {
+    "overview": overview,
+    "signed": signed,
+    "worker": worker,
+    "swaps": swaps,
+}
 
 
 def main() -> None:

@@ -56,7 +56,11 @@ class Receipt:
         self._unchecked_bytes = size
         self._height = 0
         self._error: TransactionRejected | NotReady | None = None
-        self._changed = Signal()
+        self._changed: Signal | None = None
+
+    async def _wait(self) -> None:
+        self._changed = self._changed or Signal()  # most receipts are never awaited
+        await self._changed.wait()
 
     async def admitted(self) -> None:
         """Wait until the transaction has passed both checks and is in the pool, or is final.
@@ -67,7 +71,7 @@ class Receipt:
             NotReady: The validator has stopped.
         """
         while self._unchecked_bytes:
-            await self._changed.wait()
+            await self._wait()
         if self._error is not None:
             raise self._error
 
@@ -86,7 +90,7 @@ class Receipt:
         while not self._height:
             if self._error is not None:
                 raise self._error
-            await self._changed.wait()
+            await self._wait()
         return self._height
 
 
@@ -251,7 +255,7 @@ class Mempool[T]:
                 for digest, verdict in zip(unknown, await link.workers.map(function, [*unknown.values()]), strict=True):
                     verdicts[digest] = verdict
                     link.intake.remember(digest, len(unknown[digest]), verdict)
-                await checkpoint()
+                await link.pause_after(len(unknown))
             for data, digest in zip(part, hashes, strict=True):
                 verdict = verdicts[digest]
                 if verdict.problem and (verdict := _check_again(function, data)).problem:
@@ -278,6 +282,7 @@ class MempoolLink:
         """The peers that the validator must charge for `admit`, with the seconds. Any thread may append."""
         self.unchecked_bytes: int = 0
         self.has_room: Signal = Signal()
+        self._checks_in_a_row = 0
         self._thread = threading.get_ident()
         self._call_soon = partial(thread_safe_caller(), callback_context().run)
 
@@ -300,6 +305,13 @@ class MempoolLink:
             self._submit(Submitted(transaction))
         return self._receipts[digest]
 
+    async def pause_after(self, checks: int) -> None:
+        """Count some stateless checks of a block, and let the event loop go on once they are as many as a job."""
+        self._checks_in_a_row += checks
+        if self._checks_in_a_row >= JOB_ITEMS:
+            self._checks_in_a_row = 0
+            await checkpoint()
+
     def remove(self, event: Removed) -> None:
         """Queue a removal from any thread, ahead of the answer of the application's running call."""
         if threading.get_ident() == self._thread:
@@ -312,9 +324,12 @@ class MempoolLink:
         receipt = self._receipts[outcome.hash]
         if outcome.height or outcome.reason:  # the transaction is final or refused, so no outcome follows
             del self._receipts[outcome.hash]
-        was_never_admitted = receipt._unchecked_bytes > 0  # or a peer may have it
-        kind = Overloaded if was_never_admitted and outcome.reason in TEMPORARY else TransactionRejected
-        self._settle(receipt, outcome.height, kind(outcome.reason) if outcome.reason else None)
+        error = None
+        if outcome.reason:
+            was_never_admitted = receipt._unchecked_bytes > 0  # or a peer may have it
+            kind = Overloaded if was_never_admitted and outcome.reason in TEMPORARY else TransactionRejected
+            error = kind(outcome.reason)
+        self._settle(receipt, outcome.height, error)
 
     def close(self) -> None:
         """End all waiting."""
@@ -329,7 +344,8 @@ class MempoolLink:
             self.has_room.notify()
         receipt._height = height
         receipt._error = error
-        receipt._changed.notify()
+        if receipt._changed is not None:
+            receipt._changed.notify()
 
 
 def _check_again(function: Callable[[bytes], Verdict], data: bytes) -> Verdict:

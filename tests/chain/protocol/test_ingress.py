@@ -52,14 +52,14 @@ class Rig(Lone):
         while self.ingress.has_work:
             self.turn()
 
-    def work(self, job: events.Work, count: int | None = None) -> None:
+    def work(self, job: events.Work, count: int | None = None, seconds: float = 1.0) -> None:
         context = self.machine.context
         results = [
             run_task(context.settings.find_engine, context.settings.verify, self.check, job.scope, task)
             for task in job.tasks[:count]
         ]
         self.jobs.remove(job)
-        self.settle(events.Worked(job.shard, results, [1.0] * len(results)))
+        self.settle(events.Worked(job.shard, results, [seconds] * len(results)))
 
     def outcome(self, transaction: bytes) -> events.Outcome:
         digest = sha256(transaction).digest()
@@ -143,7 +143,7 @@ def test_each_transaction_is_checked_once_and_an_invalid_one_goes_no_further():
 def test_a_source_keeps_its_order_however_the_workers_finish():
     rig = Rig(workers=3)
     rig.settle(rig.message(1, batch(500)))
-    assert len(rig.jobs) == 3
+    assert {job.shard % 3 for job in rig.jobs} == {0, 1, 2}
     while rig.jobs:
         rig.work(rig.jobs[-1], count=len(rig.checked) % 50)  # the rest of a job is left to the validator
     assert rig.admitted == list(batch(500).transactions)

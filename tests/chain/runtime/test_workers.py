@@ -53,6 +53,21 @@ async def test_items_are_shared_out_and_their_results_keep_their_order(monkeypat
         assert await workers.map(abs, []) == []
 
 
+async def test_a_worker_gets_all_its_jobs_without_waiting_for_an_answer(monkeypatch):
+    async with working(monkeypatch) as (workers, _):
+        answers: list[list[int]] = []
+        waiting: list[int] = []
+
+        def done(results):
+            answers.append(results)
+            waiting.append(len(workers._workers[0].sent))
+
+        for shard in (0, 2, 4):
+            workers.submit(shard, abs, [-shard], done)
+        await until(lambda: len(answers) == 3)
+        assert (answers, waiting) == ([[0], [2], [4]], [2, 1, 0])
+
+
 async def test_without_workers_the_caller_computes():
     assert await Workers(0).map(with_process, ITEMS) == [(item, os.getpid()) for item in ITEMS]
 

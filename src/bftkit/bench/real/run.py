@@ -35,8 +35,8 @@ from bftkit.errors import NotReady
 from bftkit.platform import raise_open_file_limit
 lazy from bftkit.bench.real.node import class_files, growth_of
 
-SIGNED_AHEAD_MARGIN = 1.5
-"""How many times faster than in the warm-up the chain may become when the generator no longer signs."""
+SIGNED_AHEAD_MARGIN = 2
+"""How many times faster than in the warm-up the chain may become, once workers run and the generator does not sign."""
 RESUME_S = 0.5
 """How long the load runs again after the generator has paused to sign."""
 

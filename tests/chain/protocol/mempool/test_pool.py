@@ -177,6 +177,22 @@ def test_a_transaction_that_was_set_aside_is_evicted_first():
     assert list(rig.dropped) == ["junk"]
 
 
+def test_a_pool_with_room_ranks_nothing_for_eviction():
+    rig = Rig()
+    for sequence in range(9):
+        rig.pay("a", sequence)
+    assert not rig.pool.sources[OWN].heap and rig.pool.sources[OWN].worst().hash == b"a8"
+
+
+def test_the_senders_of_a_block_go_to_the_back_of_the_rotation():
+    rig = Rig()
+    for name in ("a0", "a1", "a2", "b0", "b1", "c0", "d0"):
+        rig.pay(name[0], int(name[1]))
+    rig.pool.remove_all([rig.pool.entries[name] for name in (b"a0", b"b0", b"d0", b"a1")])
+    assert [entry.hash for entry in rig.pool.ranking.waiting(())] == [b"c0", b"b1", b"a2"]
+    assert rig.pool.size == rig.pool.sources[OWN].size == 3 * SIZE
+
+
 def test_a_replacement_keeps_its_successors_ready():
     rig = Rig()
     for sequence in (0, 1, 3):

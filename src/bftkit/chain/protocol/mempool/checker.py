@@ -22,11 +22,17 @@ from bftkit.chain.protocol.tasks import MIN_ITEMS
 JOB_SIZES = (64, 128, 128)
 """The most transactions in a worker's first job, and in each that it gets while it is busy."""
 
+JOB_S = 0.02
+"""The CPU time at which a job of slow checks is full, because another source's transaction may wait for it."""
+
 CHECKS_PER_TURN = 48
 """Number of transactions that the node itself checks in one turn. A vote waits for at most these."""
 
 CHECKS_BESIDE_WORKERS = 16
 """The same while all workers are busy. Their answers, and so their next jobs, wait for the turn."""
+
+BESIDE_WORKERS_S = 0.002
+"""The CPU time that those may take. A node that has workers leaves slow checks to them."""
 
 _SOURCE = attrgetter("source")
 _PROBLEM = attrgetter("problem")
@@ -62,11 +68,16 @@ class Checker:
         """The unanswered jobs of each worker, by shard."""
         self._unfinished: deque[Entry] = deque()
         """What the workers have given back unchecked."""
+        self._seconds_each = 0.0
+        """The mean CPU time of a check in the last job."""
 
     @property
     def has_work(self) -> bool:
-        """Whether `run` has transactions to look at."""
-        return self._inboxes.has_waiting or bool(self._unfinished)
+        """Whether `run` would do anything."""
+        if not self._inboxes.has_waiting:
+            return bool(self._unfinished)
+        has_free_shard = any(len(jobs) < len(JOB_SIZES) for jobs in self._jobs)
+        return bool(self._unfinished) or has_free_shard or self._own_share() > 0
 
     def backlog(self, worker: int) -> int:
         """Return the number of transactions that a worker must check before it gets to another job."""
@@ -85,18 +96,26 @@ class Checker:
     def _start_jobs(self) -> list[Entry]:
         """Fill the shortest queues of the workers, and return the transactions that are left to the node."""
         workers = len(self._jobs)
+        own_share = self._own_share()
         while self._inboxes.has_waiting:
             worker = min(range(workers), key=lambda each: len(self._jobs[each]))
             jobs = self._jobs[worker]
             if len(jobs) == len(JOB_SIZES):
-                return self._intake.take(CHECKS_BESIDE_WORKERS)
-            entries = self._intake.take(JOB_SIZES[len(jobs)])
-            if len(entries) < MIN_ITEMS:
+                return self._intake.take(own_share)
+            entries = self._intake.take(max(MIN_ITEMS, self._fitting(JOB_SIZES[len(jobs)], JOB_S)))
+            if len(entries) < MIN_ITEMS and len(entries) <= own_share:
                 return entries
             shard = next(each for each in count(worker + workers, workers) if each not in jobs)
             jobs[shard] = entries
             self._outputs.append(Work(shard, self._scope(), [entry.data for entry in entries]))
         return []
+
+    def _own_share(self) -> int:
+        return self._fitting(CHECKS_BESIDE_WORKERS, BESIDE_WORKERS_S)
+
+    def _fitting(self, most: int, seconds: float) -> int:
+        """Return how many checks fit into a time, up to a limit."""
+        return most if most * self._seconds_each <= seconds else int(seconds / self._seconds_each)
 
     def _check_here(self, entries: list[Entry]) -> None:
         check = self._intake.check
@@ -113,6 +132,8 @@ class Checker:
         checked = entries[: len(worked.results)]
         self._unfinished += entries[len(checked) :]
         self._inboxes.on_checked(checked, worked.results)
+        if worked.seconds:
+            self._seconds_each = sum(worked.seconds) / len(worked.seconds)
         start = 0
         for source, group in groupby(checked, _SOURCE):
             end = start + len(list(group))

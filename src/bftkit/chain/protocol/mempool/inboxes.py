@@ -222,8 +222,10 @@ class Inboxes:
 
     def _release_shares(self, room: int, *, has_power: bool) -> list[Entry]:
         inboxes = [each for each in self.by_source.values() if each.has_power == has_power and each.taken]
+        if not inboxes:
+            return []
         inboxes.sort(key=attrgetter("served"))
-        share = max(1, room // max(1, len(inboxes)))
+        share = max(1, room // len(inboxes))
         entries: list[Entry] = []
         for inbox in inboxes:
             if released := self._release_from(inbox, min(share, room - len(entries))):

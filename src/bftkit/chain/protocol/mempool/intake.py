@@ -176,7 +176,9 @@ class Intake:
         size = self.pool.size
         fitting = []
         for entry in entries:
-            if entry.source != self._own:  # a peer whose share is full may have been the first to send it
+            if (
+                entry.other_sources and entry.source != self._own
+            ):  # a peer whose share is full may have been the first to send it
                 entry.source = min((entry.source, *entry.other_sources), key=lambda key: shares.get(key, 0))
             is_own = entry.source == self._own
             share = shares.get(entry.source, 0) + entry.size
@@ -334,7 +336,7 @@ class Intake:
         self.outcomes.forget_oldest()
         self._verdicts.clear()
         self._verdict_bytes = 0
-        self._rechecks = self._rules.rechecks
+        self._rechecks = self._rules.rechecks if self.pool.entries else 0
         self.pool.on_new_state()
 
     def on_restored(self) -> None:
