@@ -74,10 +74,10 @@ class Checker:
     @property
     def has_work(self) -> bool:
         """Whether `run` would do anything."""
-        if not self._inboxes.has_waiting:
-            return bool(self._unfinished)
-        has_free_shard = any(len(jobs) < len(JOB_SIZES) for jobs in self._jobs)
-        return bool(self._unfinished) or has_free_shard or self._own_share() > 0
+        return bool(self._unfinished) or (self._inboxes.has_waiting and self._has_room())
+
+    def _has_room(self) -> bool:
+        return not self._jobs or self._own_share() > 0 or min(map(len, self._jobs)) < len(JOB_SIZES)
 
     def backlog(self, worker: int) -> int:
         """Return the number of transactions that a worker must check before it gets to another job."""
