@@ -75,7 +75,9 @@ class Ingress:
         self._workers = workers
         self._remember = remember
         self._pipeline: WorkerPipeline[_Message] = WorkerPipeline(max(1, workers), _CAPACITIES, JOB_ITEMS)
-        self._checker = self._intake and Checker(context, self._intake, workers, machine.has_power, self._scope)
+        self._checker: Checker | None = None
+        if self._intake is not None:
+            self._checker = Checker(context, self._intake, workers, machine.has_power, self._scope)
         self._running: dict[int, list[_Message]] = {}
         """The messages that each worker has."""
         self._bytes = 0

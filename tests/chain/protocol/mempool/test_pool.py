@@ -264,3 +264,21 @@ def test_the_limits_and_each_senders_order_always_hold(steps):
             held = {places[key.decode()][1] for key in rig.pool.entries if places[key.decode()][0] == each}
             proposed = [places[name][1] for name in rig.best() if places[name][0] == each]
             assert proposed == list(range(min(set(range(9)) - held))) and len(held) <= 4
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from("ab"), *[st.integers(0, 3)] * 3), max_size=40))
+def test_each_sender_has_the_place_of_its_first_transaction(steps):
+    rig = Rig(room=6)
+    for number, (action, sender, sequence, expected, priority) in enumerate(steps):
+        place = {"sender": sender, "next_sequence": expected, "priority": priority}
+        chosen = list(rig.pool.entries.values())[sequence::2]
+        if action < 2:
+            rig.add(str(number), sequence=sequence, **place)
+        elif action == 2:
+            rig.pool.recheck(chosen, [Admission(sequence=each.position, **place) for each in chosen])
+        else:
+            rig.pool.remove_all(chosen, "dropped" * (priority % 2))
+        firsts = {entry.queue: first for entry in rig.pool.entries.values() if (first := entry.queue.ready(0))}
+        assert set(rig.pool.ranking.rotation) == set(rig.pool.ranking._ranked) == set(firsts)
+        for queue, first in firsts.items():
+            assert (queue.ticket.negated_priority, queue.ticket.arrival) == (-first.priority, first.arrival)
