@@ -37,8 +37,6 @@ _RANGES = {
     "rechecks": (1, 1 << 30),
 }
 
-_UNCHECKED = Verdict(None, "it has no verdict")
-
 
 class Receipt:
     """What has become of a submitted transaction on this node. `Mempool.submit` makes receipts.
@@ -58,7 +56,11 @@ class Receipt:
         self._unchecked_bytes = size
         self._height = 0
         self._error: TransactionRejected | NotReady | None = None
-        self._changed = Signal()
+        self._changed: Signal | None = None
+
+    async def _wait(self) -> None:
+        self._changed = self._changed or Signal()  # most receipts are never awaited
+        await self._changed.wait()
 
     async def admitted(self) -> None:
         """Wait until the transaction has passed both checks and is in the pool, or is final.
@@ -69,7 +71,7 @@ class Receipt:
             NotReady: The validator has stopped.
         """
         while self._unchecked_bytes:
-            await self._changed.wait()
+            await self._wait()
         if self._error is not None:
             raise self._error
 
@@ -88,7 +90,7 @@ class Receipt:
         while not self._height:
             if self._error is not None:
                 raise self._error
-            await self._changed.wait()
+            await self._wait()
         return self._height
 
 
@@ -248,20 +250,17 @@ class Mempool[T]:
         for start in range(0, len(remaining), step):
             part = remaining[start : start + step]
             hashes = [sha256(data).digest() for data in part]
-            verdicts = {digest: link.intake.verdict_of(digest) for digest in hashes}
-            unknown = {digest: data for digest, data in zip(hashes, part, strict=True) if not verdicts[digest]}
-            if unknown:
+            verdicts = {digest: verdict for digest in hashes if (verdict := link.intake.verdict_of(digest))}
+            if unknown := {digest: data for digest, data in zip(hashes, part, strict=True) if digest not in verdicts}:
                 for digest, verdict in zip(unknown, await link.workers.map(function, [*unknown.values()]), strict=True):
                     verdicts[digest] = verdict
                     link.intake.remember(digest, len(unknown[digest]), verdict)
-                await checkpoint()
-            for data, known in zip(part, map(verdicts.get, hashes), strict=True):
-                value, problem = known or _UNCHECKED
-                if problem:
-                    value, problem = _check_again(function, data)
-                if problem:
-                    raise TransactionRejected(f"transaction {len(values)} is invalid: {problem}")
-                values.append(value)
+                await link.pause_after(len(unknown))
+            for data, digest in zip(part, hashes, strict=True):
+                verdict = verdicts[digest]
+                if verdict.problem and (verdict := _check_again(function, data)).problem:
+                    raise TransactionRejected(f"transaction {len(values)} is invalid: {verdict.problem}")
+                values.append(verdict.value)
         return values
 
 
@@ -283,6 +282,7 @@ class MempoolLink:
         """The peers that the validator must charge for `admit`, with the seconds. Any thread may append."""
         self.unchecked_bytes: int = 0
         self.has_room: Signal = Signal()
+        self._checks_in_a_row = 0
         self._thread = threading.get_ident()
         self._call_soon = partial(thread_safe_caller(), callback_context().run)
 
@@ -305,6 +305,13 @@ class MempoolLink:
             self._submit(Submitted(transaction))
         return self._receipts[digest]
 
+    async def pause_after(self, checks: int) -> None:
+        """Count some stateless checks of a block, and let the event loop go on once they are as many as a job."""
+        self._checks_in_a_row += checks
+        if self._checks_in_a_row >= JOB_ITEMS:
+            self._checks_in_a_row = 0
+            await checkpoint()
+
     def remove(self, event: Removed) -> None:
         """Queue a removal from any thread, ahead of the answer of the application's running call."""
         if threading.get_ident() == self._thread:
@@ -317,9 +324,12 @@ class MempoolLink:
         receipt = self._receipts[outcome.hash]
         if outcome.height or outcome.reason:  # the transaction is final or refused, so no outcome follows
             del self._receipts[outcome.hash]
-        was_never_admitted = receipt._unchecked_bytes > 0  # or a peer may have it
-        kind = Overloaded if was_never_admitted and outcome.reason in TEMPORARY else TransactionRejected
-        self._settle(receipt, outcome.height, kind(outcome.reason) if outcome.reason else None)
+        error = None
+        if outcome.reason:
+            was_never_admitted = receipt._unchecked_bytes > 0  # or a peer may have it
+            kind = Overloaded if was_never_admitted and outcome.reason in TEMPORARY else TransactionRejected
+            error = kind(outcome.reason)
+        self._settle(receipt, outcome.height, error)
 
     def close(self) -> None:
         """End all waiting."""
@@ -328,12 +338,14 @@ class MempoolLink:
             self._settle(receipt, 0, NotReady("the validator has stopped, and its mempool is lost"))
 
     def _settle(self, receipt: Receipt, height: int, error: TransactionRejected | NotReady | None) -> None:
-        self.unchecked_bytes -= receipt._unchecked_bytes
-        receipt._unchecked_bytes = 0
+        if receipt._unchecked_bytes:
+            self.unchecked_bytes -= receipt._unchecked_bytes
+            receipt._unchecked_bytes = 0
+            self.has_room.notify()
         receipt._height = height
         receipt._error = error
-        receipt._changed.notify()
-        self.has_room.notify()
+        if receipt._changed is not None:
+            receipt._changed.notify()
 
 
 def _check_again(function: Callable[[bytes], Verdict], data: bytes) -> Verdict:

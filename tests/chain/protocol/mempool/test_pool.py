@@ -177,6 +177,22 @@ def test_a_transaction_that_was_set_aside_is_evicted_first():
     assert list(rig.dropped) == ["junk"]
 
 
+def test_a_pool_with_room_ranks_nothing_for_eviction():
+    rig = Rig()
+    for sequence in range(9):
+        rig.pay("a", sequence)
+    assert not rig.pool.sources[OWN].heap and rig.pool.sources[OWN].worst().hash == b"a8"
+
+
+def test_the_senders_of_a_block_go_to_the_back_of_the_rotation():
+    rig = Rig()
+    for name in ("a0", "a1", "a2", "b0", "b1", "c0", "d0"):
+        rig.pay(name[0], int(name[1]))
+    rig.pool.remove_all([rig.pool.entries[name] for name in (b"a0", b"b0", b"d0", b"a1")])
+    assert [entry.hash for entry in rig.pool.ranking.waiting(())] == [b"c0", b"b1", b"a2"]
+    assert rig.pool.size == rig.pool.sources[OWN].size == 3 * SIZE
+
+
 def test_a_replacement_keeps_its_successors_ready():
     rig = Rig()
     for sequence in (0, 1, 3):
@@ -248,3 +264,21 @@ def test_the_limits_and_each_senders_order_always_hold(steps):
             held = {places[key.decode()][1] for key in rig.pool.entries if places[key.decode()][0] == each}
             proposed = [places[name][1] for name in rig.best() if places[name][0] == each]
             assert proposed == list(range(min(set(range(9)) - held))) and len(held) <= 4
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from("ab"), *[st.integers(0, 3)] * 3), max_size=40))
+def test_each_sender_has_the_place_of_its_first_transaction(steps):
+    rig = Rig(room=6)
+    for number, (action, sender, sequence, expected, priority) in enumerate(steps):
+        place = {"sender": sender, "next_sequence": expected, "priority": priority}
+        chosen = list(rig.pool.entries.values())[sequence::2]
+        if action < 2:
+            rig.add(str(number), sequence=sequence, **place)
+        elif action == 2:
+            rig.pool.recheck(chosen, [Admission(sequence=each.position, **place) for each in chosen])
+        else:
+            rig.pool.remove_all(chosen, "dropped" * (priority % 2))
+        firsts = {entry.queue: first for entry in rig.pool.entries.values() if (first := entry.queue.ready(0))}
+        assert set(rig.pool.ranking.rotation) == set(rig.pool.ranking._ranked) == set(firsts)
+        for queue, first in firsts.items():
+            assert (queue.ticket.negated_priority, queue.ticket.arrival) == (-first.priority, first.arrival)
