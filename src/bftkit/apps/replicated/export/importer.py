@@ -1,6 +1,7 @@
 """Store the lines of an export in a new state.
 
-Rows are written through `Table`, as a command writes them, so limits apply and indexes are built.
+A row is written through `Table`, as a command writes it, if that builds an index or refuses the row. Any other row goes
+straight into the tree, in half of the time.
 """
 
 from collections.abc import Iterator
@@ -39,6 +40,9 @@ class RowImporter:
             for attribute, field in part.fields.items()
             if field.keys is not None
         }
+        fields = [machine.interface.fields[name] for name in self._tables]
+        self._key_types = {each.name: get_args(each.annotation)[0] for each in fields}
+        self._simple_tables = {each.name for each in fields if not (each.schema.indexes or each.schema.is_retired)}
         self._stored_fields: set[str] = set()
 
     @contextmanager
@@ -56,18 +60,19 @@ class RowImporter:
             current_block.reset(token)
 
     def add(self, line: DataLine) -> None:
-        """Store a line in a transaction of its own.
+        """Store a line, with the same writes as a transaction of its own, which determine the shape of the tree.
 
         Raises:
             Exception: The line is invalid, is a duplicate, or exceeds a limit, or a `__post_init__` raises.
             StateFailure: The database has failed.
         """
-        self._state.run(self._add, line, may_write=True)
+        if isinstance(line, RowLine):
+            self._add_row(line, self._field_of(line))
+        else:
+            self._state.run(self._add, line, may_write=True)
 
-    def _add(self, line: DataLine) -> None:
+    def _add(self, line: FieldLine | TimerLine) -> None:
         match line:
-            case RowLine():
-                self._add_row(line, self._field_of(line))
             case FieldLine():
                 field = self._field_of(line)
                 value = _value_of(line, field)
@@ -82,13 +87,18 @@ class RowImporter:
     def _add_row(self, line: RowLine, field: StateField) -> None:
         try:
             plain = from_json(line.key, field.schema.keys or ANY)
-            key = msgspec.convert(plain, get_args(field.annotation)[0], builtin_types=(bytes,))
+            key = msgspec.convert(plain, self._key_types[field.name], builtin_types=(bytes,))
         except (TypeError, *DECODE_ERRORS) as error:
             raise ValueError(f"invalid key for {field.name}: {error}") from None
-        value = _value_of(line, field)
-        if self._state.read(field.row_of(key)) is not None:
+        value, row, state = _value_of(line, field), field.row_of(key), self._state
+        if state.rows.get(row) is not None:
             raise ValueError(f"duplicate key {key!r} in {field.name}")
-        self._tables[field.name][key] = value
+        data, limits = field.values.encode(value), state.limits
+        if field.name in self._simple_tables and len(row) <= limits.max_key_bytes and len(data) <= limits.max_row_bytes:
+            length = int.from_bytes(state.rows.get(field.row) or b"") + 1
+            state.rows.put({field.row: length.to_bytes(8), row: data})
+        else:
+            state.run(self._tables[field.name].__setitem__, key, value, may_write=True)
 
     def _field_of(self, line: RowLine | FieldLine) -> StateField:
         """Return the table or plain field that a line names."""

@@ -9,7 +9,9 @@ import json
 import math
 import re
 import reprlib
+import sys
 from binascii import unhexlify
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
@@ -35,32 +37,34 @@ MAX_DIGITS = 4_300
 _TEXTS = frozenset({"Any", "Decimal", "UUID", "bytes", "date", "datetime", "str", "time", "timedelta"})
 
 
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(members := dict(pairs)) < len(pairs):
+        name = next(name for name, count in Counter(name for name, _ in pairs).items() if count > 1)
+        raise ValueError(f"duplicate key in a JSON object: {name!r}")
+    return members
+
+
+def _refuse(word: str) -> NoReturn:
+    raise ValueError(f"invalid JSON value: {word}; write it as a quoted string")
+
+
+def _integer(digits: str) -> int:
+    if len(digits) > MAX_DIGITS:
+        raise OverflowError
+    return int(digits) if len(digits) < sys.int_info.str_digits_check_threshold else int(Decimal(digits))
+
+
+_DECODER = json.JSONDecoder(parse_float=Decimal, parse_int=_integer, parse_constant=_refuse, object_pairs_hook=_unique)
+
+
 def parse_json(text: str | bytes) -> Any:
     """Parse JSON, reading fractional numbers as `Decimal`.
 
     Raises:
         ValueError: The text is malformed, or an object has a duplicate key.
     """
-
-    def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        members: dict[str, Any] = {}
-        for name, value in pairs:
-            if name in members:
-                raise ValueError(f"duplicate key in a JSON object: {name!r}")
-            members[name] = value
-        return members
-
-    def refuse(word: str) -> NoReturn:
-        raise ValueError(f"invalid JSON value: {word}; write it as a quoted string")
-
-    def integer(digits: str) -> int:
-        if len(digits) > MAX_DIGITS:
-            raise OverflowError
-        return int(Decimal(digits))
-
     try:
-        text = text if isinstance(text, str) else text.decode()
-        return json.loads(text, parse_float=Decimal, parse_int=integer, parse_constant=refuse, object_pairs_hook=unique)
+        return _DECODER.decode(text if isinstance(text, str) else text.decode())
     except RecursionError, ArithmeticError:
         raise ValueError("cannot parse JSON: nested too deeply, or a number is too large") from None
 
