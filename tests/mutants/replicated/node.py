@@ -16,6 +16,7 @@ from tests.mutants.runner import Mutant, fails, rewriting
 
 _LANES, _GOVERNANCE, _STATE = "execution.lanes:", "model.governance:", "node.state:State."
 _APPLICATION = "node.application:ClassApplication."
+_READ = "node.timed_read:TimedRead."
 _SENDER = "node.sender:Sender."
 
 _SIGNED = app.test_a_block_has_only_signed_transactions
@@ -34,7 +35,8 @@ _EITHER = governance.test_either_the_application_or_the_accounts_govern
 _UPGRADE = governance.test_readers_see_an_upgrade_only_after_the_commit_of_its_verdict
 _INVISIBLE = node.test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forgets_it
 _PRIVATE = publishing.test_no_mempool_proposer_or_validator_takes_a_private_call
-_LIMIT = reading.test_a_query_ends_at_its_first_row_after_the_limit
+_LIMIT = reading.test_a_query_ends_at_its_first_row_after_the_limit_and_its_pauses_do_not_count
+_PASSED = reading.test_blocks_pass_a_query_which_keeps_its_state_and_leaves_no_garbage
 _AT_ONCE = sender.test_a_call_is_signed_at_once_and_those_that_arrive_meanwhile_share_the_next_transaction
 _SKIP = app.test_a_skipped_call_or_hook_has_no_effect_in_its_block_and_runs_in_the_next
 
@@ -123,8 +125,8 @@ _RULES = [
     ("nothing is visible before its commit", _STATE + "execute", "self._show(parent)", "pass", _INVISIBLE),
     ("no reader passes over a gap", "node.events:EventFeed.skip_to", "height > self._floor", "False",
      reading.test_a_reader_cannot_pass_over_blocks_that_its_node_has_skipped),
-    ("readers take turns", "node.readers:Readers.run", "self._locks.setdefault(name, anyio.Lock(fast_acquire=True)), ",
-     "self._locks.setdefault(name, anyio.Semaphore(9)), ",
+    ("readers take turns", "node.readers:Readers.run", "self._locks.setdefault(name, anyio.Lock(fast_acquire=True))",
+     "self._locks.setdefault(name, anyio.Semaphore(9))",
      reading.test_readers_take_turns_by_name_and_get_half_of_the_time),
     ("an account approves once", _GOVERNANCE + "Governance._approve", "self._withdraw(account)\n        #", "#",
      _APPROVALS),
@@ -175,12 +177,15 @@ _RULES = [
     ("a removal outranks a pending change", _GOVERNANCE + "Governance._adopt", "if charter.pending and", "if False and",
      governance.test_a_pending_change_cannot_bring_back_an_account_that_was_removed_later),
     ("readers use the committed version", _STATE + "_show", "self._rows.generation += 1", "pass", _UPGRADE),
-    ("a query has a time limit", _STATE + "_within", "else limit_s", "else 1e9", _LIMIT, False, 5),
-    ("a waiting block shortens a query", _STATE + "_within", "if self._is_wanted", "if False", _LIMIT, True, 0.3),
-    ("a block shows that it waits", _STATE + "_before_queries",
-     "self._is_wanted = True\n        with self._rows.lock, _unwrapped():", "with self._rows.lock:",
-     reading.test_a_block_asks_for_the_lock_before_it_waits_for_it),
-    ("readers get half of the time", "node.readers:Readers._timed", "2 * ", "",
+    ("a query has a time limit", _READ + "_on_access", "> self._limit_s", "> 1e9", _LIMIT),
+    ("a long query keeps its tree", _READ + "_pause", "rows.application, self._own\n", "[rows.application] * 2\n",
+     _PASSED, 0),
+    ("the store keeps a long query's nodes", _READ + "_pause", "self._pin.enter_context(store.pinned())", "pass",
+     _PASSED, 0),
+    ("a paused query leaves no attribute", "model.transaction:ObjectState.suspended",
+     "self._require_only_rows_changed()", "pass",
+     reading.test_no_block_sees_an_attribute_that_a_paused_query_has_assigned),
+    ("readers get half of the time", "node.readers:Readers._end_turn", "2 * ", "",
      reading.test_each_read_is_followed_by_a_pause_of_its_length),
     ("a watch passes the barrier", "node.node:Node.answers", "stale=stale", "stale=True",
      node.test_a_watch_passes_the_barrier_unless_it_may_be_stale),

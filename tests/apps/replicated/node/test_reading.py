@@ -2,22 +2,24 @@
 
 import threading
 import time
-from contextlib import aclosing
+from contextlib import aclosing, contextmanager
+from contextvars import Context
 from functools import partial
 from types import SimpleNamespace
 
 import anyio
 import pytest
 
-from bftkit import NotReady, query
+from bftkit import CommandFailed, NotReady, Replicated, Table, command, query
 from bftkit.apps.replicated import Call, EventBlock, encode_call
-from bftkit.apps.replicated.node import events, readers as readers_module, state
+from bftkit.apps.replicated.node import events, readers as readers_module, state, timed_read
 from bftkit.apps.replicated.node.events import EventFeed
 from bftkit.apps.replicated.node.readers import Readers
 from bftkit.apps.replicated.node.transaction import decode_payload
 from bftkit.errors import BlockPruned
 from tests.apps.replicated.node.blocks import WRITE, Blocks
 from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call
+from tests.apps.replicated.state.states import reachable
 
 runs: list[str] = []
 
@@ -40,9 +42,36 @@ class Slow(Diary):
             self.entries.get(key)
 
     @query
+    def wait_for_end(self) -> int:
+        runs.append("wait")
+        while "end" not in runs:
+            any(self.entries.get(key) for key in range(100))
+        return len(self.entries)
+
+    @query
     def counted(self) -> int:
         runs.append("counted")
         return len(self.entries)
+
+
+class Rewritten(Replicated):
+    rows: Table[int, str]
+    count: int = 0
+
+    @command
+    def fill(self, count: int, letter: str) -> None:
+        self.rows.clear()
+        self.rows.update(dict.fromkeys(range(count), letter * 1_000))
+        self.count = count
+
+    @query
+    def letters(self) -> tuple[str, int]:
+        return "".join(row[0] for row in self.rows.values()), self.count
+
+    @query
+    def careless(self) -> None:
+        vars(self)["scratch"] = 1
+        self.rows.get(0)
 
 
 @pytest.fixture(autouse=True)
@@ -137,56 +166,98 @@ def test_a_query_is_interrupted_after_its_time(monkeypatch, caplog):
     assert "in spin" in caplog.text and chain.call(Diary.write, "a") == 1
 
 
-def test_a_block_cuts_a_long_query_short(monkeypatch):
-    def spin():
-        with pytest.raises(NotReady, match="interrupted"):
-            chain.call(Slow.spin)
+def test_a_query_ends_at_its_first_row_after_the_limit_and_its_pauses_do_not_count(monkeypatch):
+    chain, row_s, pauses = Blocks(Slow), 0.125, []
+    monkeypatch.setattr(timed_read, "time", SimpleNamespace(monotonic=lambda: len(runs) * row_s + len(pauses)))
+    with giving_way(lambda: pauses.append(1)), pytest.raises(NotReady, match="interrupted") as raised:
+        chain.call(Slow.scan)
+    assert 5 < len(runs) * row_s <= 5 + row_s and raised.value.is_final
+
+
+@contextmanager
+def giving_way(step):
+    """Let each query pause at each row, and call `step` meanwhile."""
+
+    def pause():
+        Context().run(step)
+        return True
+
+    with pytest.MonkeyPatch.context() as patch, readers_module.give_way.set(pause):
+        patch.setattr(timed_read, "SLICE_S", -1)
+        yield
+
+
+def ledger_of(rows):
+    chain = Blocks(Rewritten, snapshot_interval_ms=1_000)
+    chain.call(Rewritten.fill, rows, "a")
+    return chain
+
+
+def has_only_used_blobs(chain):
+    for _ in range(2):  # the snapshots keep nodes too
+        chain.now_ms += 1_000
+        chain.run()
+    while chain.state.has_garbage:
+        chain.state.collect()
+    return set((database := chain.state._database._database).blobs) == reachable(database)
+
+
+@pytest.mark.parametrize("block_ms", [0, 1_000], ids=["without snapshots", "with snapshots"])
+def test_blocks_pass_a_query_which_keeps_its_state_and_leaves_no_garbage(block_ms):
+    def block():
+        if (letter := next(letters, None)) is not None:
+            chain.now_ms += block_ms
+            chain.call(Rewritten.fill, 60, letter)
+            assert chain.call(Rewritten.letters) == (letter * 60, 60)
+            chain.state.collect()
+
+    chain, letters = ledger_of(200), iter("bcde")
+    with giving_way(block):
+        assert chain.call(Rewritten.letters) == ("a" * 200, 200)
+    assert chain.call(Rewritten.letters) == ("e" * 60, 60) and has_only_used_blobs(chain)
+
+
+def test_a_stop_ends_a_query_that_has_paused_and_the_next_start_deletes_its_nodes():
+    def stop():
+        chain.call(Rewritten.fill, 10, "b")
+        chain.state.close()
+
+    chain = ledger_of(200)
+    with giving_way(stop), pytest.raises(NotReady, match="stop") as raised:
+        chain.call(Rewritten.letters)
+    chain = chain.restarted(Rewritten)
+    assert not raised.value.is_final and chain.state.has_garbage and has_only_used_blobs(chain)
+
+
+def test_no_block_sees_an_attribute_that_a_paused_query_has_assigned():
+    chain = ledger_of(1)
+    with giving_way(lambda: chain.call(Rewritten.fill, 1, "b")), pytest.raises(CommandFailed, match="AttributeError"):
+        chain.call(Rewritten.careless)
+
+
+@pytest.mark.anyio
+async def test_a_node_commits_and_answers_other_names_during_a_long_query(monkeypatch):
+    async def wait():
+        answers.append(await node.query(encode_call(Slow.wait_for_end), timeout=PATIENCE_S, name="eve"))
 
     monkeypatch.setattr(state, "QUERY_LIMIT_S", PATIENCE_S)
-    monkeypatch.setattr(state, "BLOCKING_LIMIT_S", 0.01)
-    chain, started = Blocks(Slow), time.monotonic()
-    (thread := threading.Thread(target=spin)).start()
-    while not runs:
-        time.sleep(0.001)
-    assert chain.call(Diary.write, "a") == 1 and time.monotonic() - started < PATIENCE_S
-    thread.join()
-
-
-@pytest.mark.parametrize(("is_wanted", "limit_s"), [(False, 5), (True, 0.3)])
-def test_a_query_ends_at_its_first_row_after_the_limit(is_wanted, limit_s):
-    chain, row_s = Blocks(Slow), 0.125
-    runs.clear()
-    chain.state._is_wanted = is_wanted
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(NotReady, match="interrupted"):
-        patch.setattr(state, "time", SimpleNamespace(monotonic=lambda: len(runs) * row_s))
-        chain.call(Slow.scan)
-    assert limit_s < len(runs) * row_s <= limit_s + row_s
-
-
-def test_a_block_asks_for_the_lock_before_it_waits_for_it():
-    class WatchedLock:
-        def __enter__(self):
-            wanted.append(chain.state._is_wanted)
-
-        def __exit__(self, *_):
-            pass
-
-    chain, wanted = Blocks(), []
-    block = chain.block(chain.signed())
-    chain.state._rows.lock = WatchedLock()
-    chain.application.execute(block)
-    assert wanted[0] and not chain.state._is_wanted
+    answers = []
+    async with Group(1).node(0, Slow()) as node, anyio.create_task_group() as tasks:
+        tasks.start_soon(wait)
+        while not runs:
+            await anyio.sleep(0.001)
+        await call(node, Diary.write, "a")
+        assert (await call(node, Slow.counted), answers) == (1, [])
+        runs.append("end")
+    assert answers == [b"\x00"]
 
 
 @pytest.mark.anyio
 async def test_each_read_is_followed_by_a_pause_of_its_length():
-    async def sleep(seconds):
-        pauses.append(seconds)
-
     readers, reads, pauses = Readers(threading.RLock()), [], []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(readers_module, "time", SimpleNamespace(monotonic=lambda: sum(reads) + sum(pauses)))
-        patch.setattr(readers_module, "anyio", SimpleNamespace(sleep=sleep, Lock=anyio.Lock, to_thread=anyio.to_thread))
+        patch.setattr(readers._changed, "wait", pauses.append)
         for seconds in (1, 3, 2):
             await readers.run("", partial(reads.append, seconds))
     assert pauses == [1, 3]
@@ -199,7 +270,8 @@ async def test_readers_take_turns_by_name_and_get_half_of_the_time():
         time.sleep(0.02)
 
     readers, starts = Readers(threading.RLock()), []
-    async with anyio.create_task_group() as tasks, readers._turn:
+    readers._threads.total_tokens = 1
+    async with anyio.create_task_group() as tasks, readers._threads:
         for name in "eeeea":
             tasks.start_soon(readers.run, name, lambda name=name: read(name))
         await anyio.wait_all_tasks_blocked()

@@ -7,7 +7,8 @@ like a long-running one.
 Writes reach the tree only when the command succeeds, so failed commands and queries cannot affect its shape.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from threading import get_ident
 from typing import Any, NoReturn
 
@@ -64,6 +65,11 @@ _CONVERTED = list, bytearray
 """Mutable types that may be assigned where the annotation has an immutable one."""
 _NOTHING_READ = b"", None
 _NO_KEY = None, None, b""
+_OF_READER = (
+    *("thread", "running", "may_write", "limits", "on_access", "last_key", "cleanups"),
+    *("_opened", "_loaded", "_last_read", "_constants"),
+)
+"""The attributes of `ObjectState` that belong to a read-only transaction."""
 
 
 class ObjectState:
@@ -90,7 +96,7 @@ class ObjectState:
         self.removed_fields: Collection[str] = ()
         """The retired fields that the active schema no longer has."""
         self.on_access: Callable[[bytes, int], None] | None = None
-        """Receives the key and size of each row that a migration reads or writes."""
+        """Receives the key and size of each row that a migration, a query or a check reads or writes."""
         self.arguments: tuple[tuple[Any, ...], dict[str, Any]] = (), {}
         """The arguments with which the instance was created."""
         self.thread: int | None = None
@@ -126,6 +132,8 @@ class ObjectState:
         """The tracked part of `_opened`, by table prefix. Tracking starts with the first lookup in a table."""
         self._unindexed: dict[bytes, bytes | None] | None = None
         """The previous values of the rows written since the latest lookup, or None before the first lookup."""
+        self._constants: list[tuple[type, str, Any]] = []
+        """The class variables with their values at the start of the transaction."""
         self._reported: set[bytes] = set()
         self._large: dict[bytes, int] = {}
         """Sizes of large fields that have not been reported yet."""
@@ -149,16 +157,12 @@ class ObjectState:
                     self._save(self._opened)
                     self._opened, self._loaded = {}, {}
                 self.may_write = may_write
-                constants = [(*each, getattr(*each)) for each in self.class_variables] if self.class_variables else None
+                self._constants = [(*each, getattr(*each)) for each in self.class_variables]
                 try:
                     result = function(*arguments)
                     require_not_stopped()
                 finally:
-                    if constants:
-                        _require_constant(constants)
-                    for instance in self.instances.values():
-                        if not instance.__dict__.keys() <= LIBRARY_ATTRIBUTES:
-                            self._refuse_attributes()
+                    self._require_only_rows_changed()
                 if may_write and rows.failure is None:
                     for check in self.before_commit:
                         check()
@@ -194,6 +198,31 @@ class ObjectState:
             return self.run(function, *arguments, may_write=is_own, keeps_objects=is_own)
         except StateFailure as failure:
             raise failure.error from None
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Set the running read-only transaction aside, so that other threads can run theirs during a `with` block.
+
+        Raises:
+            AttributeError: The transaction has assigned an attribute, which the others would have seen.
+        """
+        self._require_only_rows_changed()
+        own = {name: getattr(self, name) for name in _OF_READER}
+        self.thread = self.running = self.on_access = None
+        self._opened, self._loaded, self.cleanups = {}, {}, []
+        try:
+            yield
+        finally:
+            for name, value in own.items():
+                setattr(self, name, value)
+            self.page_version += 1
+
+    def _require_only_rows_changed(self) -> None:
+        if self._constants:
+            _require_constant(self._constants)
+        for instance in self.instances.values():
+            if not instance.__dict__.keys() <= LIBRARY_ATTRIBUTES:
+                self._refuse_attributes()
 
     def _refuse_attributes(self) -> NoReturn:
         """Remove the attributes that a call has set by bypassing `__setattr__`, and fail the call."""

@@ -8,6 +8,7 @@ Start with `application.py`, which proposes, validates, executes and commits blo
 * `sender.py`: signs this node's calls, and gives each call its result.
 * `backlog.py`: how long a further call would wait.
 * `readers.py`, `events.py`: the turns of queries; the stored events and their readers.
+* `timed_read.py`: the time limit of a query, and its pauses for blocks.
 * `snapshots.py`: a stored state as the file that other nodes download.
 * `node.py`, `cluster.py`: the public classes.
 """

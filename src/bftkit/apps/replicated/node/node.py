@@ -358,7 +358,8 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         """Run an encoded query, which sees every command that has returned at any node before this call.
 
         The node waits at `Validator.barrier`, which needs no block, and then runs the query on its own state. All
-        queries together get half of the node's time. One is interrupted after 5 s, or after 0.3 s if a block waits.
+        queries together get half of the node's time. Blocks pass a long one, which keeps the state on which it has
+        begun. It is interrupted after 5 s of its own time.
 
         Args:
             request: The result of `encode_call`.
@@ -555,7 +556,15 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         raise NotReady(f"the query has no answer: no quorum has confirmed this node's state within {timeout:g} s")
 
     async def _read(self, request: bytes, name: str = "") -> bytes:
-        return await self._readers.run(name, partial(self._state.query, request))
+        try:
+            return await self._readers.run(name, partial(self._state.query, request))
+        finally:
+            if self._state.has_garbage:  # the nodes that were spared for a long query
+                self._announce_duties()
+
+    def _announce_duties(self) -> None:
+        self._has_duties.set()
+        self._has_duties = anyio.Event()
 
     # --- Lifetime ----------------------------------------------------------------------------------------------------
 
@@ -630,8 +639,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                 self._has_changed.set()
                 self._has_changed = anyio.Event()
             if seen is None or state.charter is not seen.charter or state.due_ms is not None or self._state.has_garbage:
-                self._has_duties.set()
-                self._has_duties = anyio.Event()
+                self._announce_duties()
             # The validator reaches a snapshot's height before the state does, and the block after it is final.
             height = 0 if self._state.is_restoring else state.position.height
             if state is seen or self._state.is_restoring:  # a status is too expensive for every block

@@ -10,7 +10,7 @@ Besides the lanes, the library's tree has these rows, so the app hash covers the
 import copy
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -41,6 +41,7 @@ from bftkit.apps.replicated.node.events import FIRST_BLOB, PAGE_BLOCKS, EventBlo
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import Skip, first_change
 from bftkit.apps.replicated.node.snapshots import SnapshotFile
+from bftkit.apps.replicated.node.timed_read import CHECK_LIMIT_S, QUERY_LIMIT_S, TimedRead
 from bftkit.apps.replicated.node.transaction import Edition, Transaction, Verdict, command_room, directive_in
 from bftkit.apps.replicated.node.upgrades import rehearse
 from bftkit.apps.replicated.proofs.prover import Paths, read_paths
@@ -67,10 +68,6 @@ from bftkit.errors import (
 
 DATABASE_FILE: Final = "state.db"
 """The name of the database in the data directory."""
-
-QUERY_LIMIT_S: Final = 5.0
-BLOCKING_LIMIT_S: Final = 0.3
-"""How long a query may run, in seconds, and how long if the validator is waiting for it. A check gets the second."""
 
 LOOKUP_BYTES: Final = 16 << 20
 """The length of the results after which a node looks up no further call of the same transaction."""
@@ -173,10 +170,6 @@ class Restoring(NotReady):
     """The node has no certified state, because it waits for a snapshot or is restoring one."""
 
 
-class _Interrupted(BaseException):
-    """Ends a query or a check that has exceeded its time. `except Exception` in the class does not catch it."""
-
-
 class State:
     """The state of one node. The methods block, and any thread may call them.
 
@@ -204,8 +197,6 @@ class State:
         self._effects = Effects()
         self.last_results: Mapping[Transaction, list[Result]] = {}
         """The `Effects.results` of the last committed block. Any thread may read them without the lock."""
-        self._is_wanted = False
-        """Whether the validator is waiting for the lock of the rows."""
         self._store: StateStore | None = None
         self.is_restoring: bool = True
         """Whether neither `open` nor `adopt` has succeeded since the start, or since the last call of `restore`."""
@@ -365,9 +356,8 @@ class State:
         Raises:
             StorageError: The snapshot is malformed, or the disk has failed.
         """
-        self._is_wanted = True
         with self._rows.lock:
-            self.is_restoring, self._is_wanted, self._store, self._restored = True, False, None, None
+            self.is_restoring, self._store, self._restored = True, None, None
             self._rows.clear()
             self._rows.failure = Restoring(_RESTORING)  # for a program that reads the fields of its instance
             database = self._opened(storage)
@@ -653,24 +643,18 @@ class State:
             self._rows.generation += 1  # the machine selects its program again
 
     @contextmanager
-    def _before_queries(self) -> Iterator[None]:
-        """Hold the lock for the validator, which cuts a long query short."""
-        self._is_wanted = True
-        with self._rows.lock, _unwrapped():
-            self._is_wanted = False
-            self._require_open()
-            yield
-
-    @contextmanager
     def _whole_block(self) -> Iterator[None]:
         """Keep all readers from seeing a part of a block, also after the block has failed."""
-        with self._before_queries():
+        with self._rows.lock:
+            self._require_open()
             try:
-                with _unwrapped():
-                    yield
+                yield
             except BaseException as error:
-                self._rows.fail(NotReady(f"the node has failed while it executed a block: {error}", is_final=True))
-                raise
+                cause = error.error if isinstance(error, StateFailure) else error
+                self._rows.fail(NotReady(f"the node has failed while it executed a block: {cause}", is_final=True))
+                if cause is error:
+                    raise
+                raise cause from None
 
     @property
     def is_unwritten(self) -> bool:
@@ -714,7 +698,8 @@ class State:
 
     def require_runnable(self, transaction: Transaction, now_ms: int) -> None:
         """Raise TransactionRejected unless a block on the committed state would run one of the calls."""
-        with self._before_queries():
+        with self._rows.lock, _unwrapped():
+            self._require_open()
             for obstacle in self._obstacles(transaction, now_ms):
                 if obstacle is None:
                     return
@@ -780,12 +765,12 @@ class State:
         refusal = partial(self._refusal, transaction, call, replace(header, time_ms=max(now_ms, header.time_ms)))
         try:
             with following(self.committed.rules):
-                return self._within(BLOCKING_LIMIT_S, refusal)
+                return TimedRead(self._machine.timers.state, CHECK_LIMIT_S).run(refusal)
         except (ApplicationError, NotReady) as error:
             return str(error)
 
     def query(self, request: bytes) -> bytes:
-        """Run a query on the committed state.
+        """Run a query on the committed state. Among `Readers`, a long one lets blocks pass.
 
         Raises:
             Rejected: The query has refused the request, or its answer is too long.
@@ -793,35 +778,16 @@ class State:
             NotReady: The state is closed, or the query has taken too long.
             StorageError: The database is damaged.
         """
-        with self._rows.lock:
+        with self._rows.lock, _unwrapped():
             self._require_open()
+            self._machine.schema.program()  # a block must not find the program half selected
             header, limits = self.committed.header, self.committed.charter.limits
+            read = TimedRead(self._machine.timers.state, QUERY_LIMIT_S, self._store)
             with after_block(header, limits), following(self.committed.rules):
-                answer = value_of(self._within(QUERY_LIMIT_S, partial(self._runner.query, request, header.height)))
+                answer = value_of(read.run(partial(self._runner.query, request, header.height)))
         if len(answer) > limits.max_answer_bytes and not is_built_in(request):
             raise rejection(ErrorCode.ANSWER_TOO_LARGE, len(answer), limits.max_answer_bytes)
         return answer
-
-    def _within[T](self, limit_s: float, function: Callable[[], T]) -> T:
-        """Call a function that only reads, and interrupt it at its next access to a row once its time is up."""
-        started, objects, is_late = time.monotonic(), self._machine.timers.state, False
-
-        def on_access(_key: bytes, _size: int) -> None:
-            nonlocal is_late
-            if is_late := is_late or time.monotonic() - started > (BLOCKING_LIMIT_S if self._is_wanted else limit_s):
-                raise _Interrupted
-
-        objects.on_access = on_access
-        try:
-            result = function()
-            if not is_late:
-                return result
-        except ApplicationError:
-            if not is_late:
-                raise
-        finally:
-            objects.on_access = None
-        raise NotReady(f"the node has interrupted the class after {time.monotonic() - started:.1f} s", is_final=True)
 
     def paths(self, request: ProofRequest, requester: Caller) -> Paths:
         """Return the Merkle paths for a proof, all from the same committed state.
@@ -876,9 +842,9 @@ class State:
         return self._database
 
     def close(self) -> None:
-        """Close the database, after the running block or query."""
-        self._is_wanted = True
+        """Close the database, after the running block or the running slice of a query."""
         with self._rows.lock:
+            self._rows.generation += 1  # ends the queries that have paused
             database, self._database, self._store, self.is_restoring = self._database, None, None, False
             if database is not None:
                 database.close()

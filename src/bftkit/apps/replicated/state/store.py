@@ -7,9 +7,13 @@ part of it apart. The stack is a chain of blobs numbered -1, -2 and so on.
 A *snapshot* is an earlier state whose nodes stay in the database. Blob numbers only grow, so a snapshot can use only
 nodes up to the last number at its commit. A commit does not delete such nodes, but appends their numbers to a queue.
 The entries that are older than the oldest snapshot are deleted in bounded parts too.
+
+A long query *pins* the state on which it has begun. A commit then lists that state's nodes in a further blob instead
+of deleting them. These lists are deleted with their nodes once the query has ended, or the process has.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -32,6 +36,8 @@ KEPT_SNAPSHOTS = 2
 _CATALOGUE = 0
 _QUEUE = 1 << 59
 """The blob number of the first entry of the queue. No tree node has so high a number."""
+_SPARED = 1 << 58
+"""Likewise for the lists of the nodes that were spared for a query."""
 
 
 class Snapshot(NamedTuple):
@@ -43,6 +49,13 @@ class Snapshot(NamedTuple):
     """The highest blob number that it may use."""
     queued: int
     """The first entry of the queue that may list one of its nodes."""
+
+
+class _Pin(NamedTuple):
+    last_number: int
+    """The highest blob number that the pinned state may use."""
+    first_list: int
+    """The first list of spared nodes that may have one of its nodes."""
 
 
 class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
@@ -130,6 +143,13 @@ class StateStore:
         self._rows = rows
         self._database = database
         self._catalogue = catalogue = unsealed(database, _CATALOGUE, _Catalogue)
+        self._pins: list[_Pin] = []
+        """Oldest first."""
+        self._first_list = self._next_list = _SPARED
+        """The blob numbers of the first list of spared nodes, and of the next one to be written."""
+        while (found := database.next_number(self._next_list)) is not None and found < _QUEUE:
+            self._first_list = found if self._next_list == _SPARED else self._first_list
+            self._next_list = found + 1
         rows.use(NodeStore(database, catalogue.last_number), catalogue.trees)
 
     @classmethod
@@ -148,6 +168,15 @@ class StateStore:
     def snapshots(self) -> tuple[Snapshot, ...]:
         """The snapshots, oldest first. All but the newest are durable."""
         return self._catalogue.snapshots
+
+    @contextmanager
+    def pinned(self) -> Iterator[None]:
+        """Keep the nodes of the committed state in the database. Hold the lock of the rows at both ends."""
+        self._pins.append(pin := _Pin(self._catalogue.last_number, self._next_list))
+        try:
+            yield
+        finally:
+            self._pins.remove(pin)
 
     def commit(
         self,
@@ -181,7 +210,12 @@ class StateStore:
     def has_garbage(self) -> bool:
         """Whether unused nodes are waiting to be deleted."""
         catalogue = self._catalogue
-        return catalogue.garbage > 0 or catalogue.head < catalogue.released
+        return catalogue.garbage > 0 or catalogue.head < catalogue.released or bool(self._released_lists())
+
+    def _released_lists(self) -> range:
+        """Return the blob numbers of the lists whose nodes no pinned state uses."""
+        oldest = self._pins[:1]  # a copy, because any thread may ask
+        return range(self._first_list, oldest[0].first_list if oldest else self._next_list)
 
     def collect(self) -> None:
         """Delete a bounded part of the unused nodes. Changes since the last commit are not written."""
@@ -204,6 +238,15 @@ class StateStore:
         for number in replaced + unused:
             self._rows.nodes.evict(number)  # a reader of the previous state may have cached it again
             (queued if 0 < number <= kept else removed).append(number)
+        next_list, first_list = self._next_list, self._first_list
+        if self._pins and (spared := [each for each in removed if 0 < each <= self._pins[-1].last_number]):
+            removed = sorted({*removed} - {*spared})
+            blobs[next_list] = sealed(next_list, spared)
+            next_list += 1
+        room = len(removed) + count
+        while first_list in self._released_lists() and len(removed) < room:
+            removed += [first_list, *unsealed(self._database, first_list, list[int])]
+            first_list += 1
         if queued:
             blobs[tail] = sealed(tail, queued)
             tail += 1
@@ -212,7 +255,7 @@ class StateStore:
         catalogue = replace(catalogue, garbage=garbage, snapshots=snapshots, head=head, tail=tail)
         blobs[_CATALOGUE] = sealed(_CATALOGUE, catalogue)
         self._database.commit(blobs, removed)
-        self._catalogue = catalogue
+        self._catalogue, self._first_list, self._next_list = catalogue, first_list, next_list
 
     def _collect(self, subtrees: list[Ref], count: int) -> tuple[list[int], list[Ref], int]:
         """Return about `count` blobs to delete, the subtrees that are left, and the size of the stack below them."""
