@@ -92,8 +92,7 @@ def make_room(readers: int, homes: list[Home]) -> None:
     """Let the full node accept so many further WebSockets."""
     home = homes[FULL_NODE]
     application = home.application()
-    http = api_of(home)
-    limits = {"max_connections": http.max_connections + readers, "max_requests": http.max_requests + readers}
+    limits = {"max_connections": 512 + readers, "max_requests": 128 + readers}
     home.edit(application=application | {"http": application["http"] | limits})
 
 

@@ -140,8 +140,8 @@ MUTANTS = [
     _mutant(
         "a token has any number of requests",
         "A token has at most `max_requests` requests and WebSockets.",
-        "users:User.request",
-        "self._requests >= limit",
+        "admission:Capacity.take",
+        "user.requests >= (self._max_requests or self._free_requests)",
         "False",
         users.test_a_token_at_its_limit_does_not_stop_the_others,
     ),
@@ -156,7 +156,7 @@ MUTANTS = [
     _mutant(
         "only a declared size is too large",
         "A chunked body is bounded too.",
-        "api:Api._body",
+        "messages:Request.read",
         "max(size, declared)",
         "declared",
         _BODY,
@@ -164,7 +164,7 @@ MUTANTS = [
     _mutant(
         "only a received size is too large",
         "A body that declares too many bytes is refused.",
-        "api:Api._body",
+        "messages:Request.read",
         "max(size, declared)",
         "size",
         _BODY,
@@ -212,7 +212,7 @@ MUTANTS = [
                 "self.tracked.count_received(data)",
                 "messages",
             ),
-            ("responses are not garbage", "users:User.holding", "self._garbage.add(size)", "responses"),
+            ("responses are not garbage", "users:User.hold", "self._garbage.add(size)", "responses"),
         ]
     ),
     Mutant(

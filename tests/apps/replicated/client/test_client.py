@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import logging
+import math
 import os
 import pickle
 import re
@@ -14,11 +15,12 @@ import anyio
 import pytest
 
 from bftkit import Client, Cluster, Replicated, SigningKey, command, query
-from bftkit.apps.replicated import BlockingClient, Call, Caller, Change, ErrorCode, Governance, encode_call
+from bftkit.apps.replicated import BlockingClient, Call, Caller, Change, ErrorCode, Governance, Limits, encode_call
 from bftkit.apps.replicated.batteries import Lock, Locks
 from bftkit.apps.replicated.client import async_http, blocking_http, retry
 from bftkit.apps.replicated.execution.results import CommandFailure
 from bftkit.apps.replicated.http import HttpConfig, serve
+from bftkit.apps.replicated.http.server import DEFAULT_CONNECTIONS
 from bftkit.core.ids import canonical
 from bftkit.errors import (
     BftkitError,
@@ -479,6 +481,16 @@ async def test_a_websocket_logs_no_token(connect, caplog):
         assert chain.token not in caplog.text
 
 
-def test_by_default_a_client_fits_its_token_and_a_token_takes_a_quarter_of_the_connections():
-    config = HttpConfig(public=True)
-    assert async_http.MAX_REQUESTS < config.max_requests <= config.max_connections // 4
+def test_by_default_a_client_fits_its_token_and_can_fill_a_block():
+    assert Limits().max_calls_per_block < async_http.MAX_SLOW_REQUESTS < DEFAULT_CONNECTIONS // 2
+
+
+@pytest.mark.parametrize(("slow_s", "slots"), [(0, 5), (math.inf, 2)])
+async def test_only_slow_responses_raise_the_number_of_open_requests(monkeypatch, slow_s, slots):
+    for name, value in {"MAX_REQUESTS": 2, "MAX_SLOW_REQUESTS": 5, "SLOW_S": slow_s}.items():
+        monkeypatch.setattr(async_http, name, value)
+    async with served(nodes=1) as chain, Client(chain.urls, chain.token) as client:
+        async with anyio.create_task_group() as tasks:
+            for _ in range(12):
+                tasks.start_soon(client.within(PATIENCE_S).call, Market.who)
+        assert [each._value for each in client._parts()[0]._slots.values()] == [slots]

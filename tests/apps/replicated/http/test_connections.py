@@ -60,6 +60,18 @@ async def test_the_rest_of_a_request_is_bounded(data, offence):
         assert result_of(await site.call("who"))
 
 
+async def test_a_short_response_takes_one_write(monkeypatch):
+    def flush(connection):
+        writes.extend([bytes(connection._posted)] if connection._posted else [])
+        original(connection)
+
+    writes, original = [], connections.Connection.flush
+    monkeypatch.setattr(connections.Connection, "flush", flush)
+    async with running() as site:
+        await site.get("/livez")
+    assert [(each[:12], each[-3:]) for each in writes] == [(b"HTTP/1.1 200", b"ok\n")]
+
+
 async def test_garbage_reaches_no_log_of_uvicorn(caplog):
     async with running() as site:
         for data in (
@@ -108,6 +120,7 @@ async def test_connections_take_at_most_a_third_of_the_file_descriptors(monkeypa
     monkeypatch.setattr("bftkit.chain.network.sockets.raise_open_file_limit", raise_limit)
     async with running(max_connections=341):
         assert soft == 1_023
+    assert http_server._reserve_connections(None) == 256
     with pytest.raises(ConfigurationError, match="needs a limit of 1026 open files, but this process has 1024"):
         async with running(max_connections=342):
             pass
@@ -122,12 +135,15 @@ async def test_a_new_connection_displaces_the_oldest_idle_one_of_the_larger_grou
 
     server = connections.Connections(application, 4, None, garbage.Garbage())
     held, spare, oldest, other = (connect() for _ in range(4))
-    with spare.held("the token eve"):
-        pass
-    with held.held("the token eve"):
-        new = connect()
-        assert list(server.open) == [held, spare, other, new]
-        assert oldest.lifetime.cancel_called
+    spare.hold("the token eve")
+    spare.release()
+    held.hold("the token eve")
+    new = connect()
+    assert list(server.open) == [held, spare, other, new]
+    assert oldest.lifetime.cancel_called
+    server = connections.Connections(application, 4 * 600, None, garbage.Garbage())
+    strangers = [connect() for _ in range(601)]
+    assert list(server.open) == strangers[1:]
 
 
 async def test_unread_responses_count_against_their_token_only(monkeypatch):

@@ -9,7 +9,9 @@ from websockets.asyncio.client import connect
 from bftkit.apps.garbage import Garbage
 from bftkit.apps.replicated import encode_call
 from bftkit.apps.replicated.http import TokenFile
+from bftkit.apps.replicated.http.admission import Capacity
 from bftkit.apps.replicated.http.problems import Problem
+from bftkit.apps.replicated.http.server import DEFAULT_CONNECTIONS
 from bftkit.apps.replicated.http.users import MAX_UNSENT_BYTES, SMALL_BYTES, User
 from bftkit.errors import ConfigurationError
 from tests.apps.replicated.http.parts import Market, code_of, message_of, rest_of, result_of, running
@@ -178,6 +180,29 @@ async def test_a_token_at_its_limit_does_not_stop_the_others():
                 await site.logs(f"{title} has reached its limit")
             while (await site.get("/status", token)).status_code != 200:
                 await anyio.sleep(0.01)
+
+
+@pytest.mark.parametrize(("body_bytes", "shares"), [(0, [4_096, 2_048, 1_024]), (1 << 20, [256, 128, 64])])
+async def test_by_default_each_user_takes_at_most_half_of_what_is_left(body_bytes, shares):
+    capacity, everyone = Capacity(DEFAULT_CONNECTIONS, None), [User(None, Garbage()) for _ in shares]
+    for _ in range(2):
+        for user in everyone:
+            with pytest.raises(Problem, match="WebSockets"):
+                for _ in range(DEFAULT_CONNECTIONS):
+                    capacity.take(user, body_bytes)
+        assert [user.requests for user in everyone] == shares
+        for user in everyone:
+            while user.requests:
+                capacity.give_back(user, body_bytes)
+
+
+async def test_large_bodies_and_websockets_share_the_memory_and_small_calls_pass(monkeypatch):
+    monkeypatch.setattr("bftkit.apps.replicated.http.admission.MAX_REQUEST_BYTES", 2 << 20)
+    async with running() as site, site.socket("/events") as socket:
+        await message_of(socket)
+        assert code_of(await site.post("/transactions", bytes(SMALL_BYTES + 1))) == (429, "busy")
+        assert result_of(await site.call("who"))
+        assert code_of(await site.post("/transactions", bytes(SMALL_BYTES + 1), site.add("bob")))[0] != 429
 
 
 async def test_a_user_with_too_many_unread_bytes_gets_only_small_responses():

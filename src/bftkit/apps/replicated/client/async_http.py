@@ -7,6 +7,7 @@ import asyncio
 import ssl
 from collections import defaultdict
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from typing import Final
 
 import aiohttp
@@ -14,11 +15,38 @@ import aiohttp
 from bftkit.apps.replicated.client.connections import CLOSE_S, CLOSED, MAX_RESPONSE_BYTES, PING_S, TOO_LONG, Request
 from bftkit.apps.replicated.client.retry import Attempt, Failure, failure_of
 from bftkit.errors import ConfigurationError
+lazy from bftkit.chain import require_file_descriptors
 
 MAX_REQUESTS: Final = 100
-"""The number of requests in flight to one node. By default, a node accepts 128 for a token, with its WebSockets."""
+"""The number of requests in flight to one node, unless its chain is slow. See `_Slots`."""
 
-NO_SLOT: Final = Failure("unreached", f"this client has had {MAX_REQUESTS} other requests open at the node")
+MAX_SLOW_REQUESTS: Final = 4_000
+"""The number for a slow chain. By default, a node accepts 4,096 for a token, with its WebSockets."""
+
+SLOW_S: Final = 0.1
+"""The time from which a response is slow, in seconds."""
+
+NO_SLOT: Final = Failure("unreached", "this client has had too many other requests open at the node")
+
+
+class _Slots(asyncio.Semaphore):
+    """Limits the requests to one node, each of which needs a connection.
+
+    Few connections are cheaper than many, and they keep a quick chain busy. On a slow chain they would limit the rate
+    of calls, so each slow response for which other requests have waited adds a slot.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(MAX_REQUESTS)
+        self._count = MAX_REQUESTS
+
+    def on_response(self, seconds: float) -> None:
+        """Note how long a successful request has taken. It still has its slot."""
+        if seconds >= SLOW_S and self.locked() and self._count < MAX_SLOW_REQUESTS:
+            with suppress(ConfigurationError):  # the program needs files too
+                require_file_descriptors(self._count + 1)
+                self._count += 1
+                self.release()
 
 
 class AsyncConnections:
@@ -37,7 +65,7 @@ class AsyncConnections:
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=[_refuse_redirect],
         )
-        self._slots: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(MAX_REQUESTS))
+        self._slots: dict[str, _Slots] = defaultdict(_Slots)
 
     async def sleep(self, seconds: float) -> None:
         """Wait."""
@@ -48,13 +76,14 @@ class AsyncConnections:
         method, url = "GET" if request.body is None else "POST", attempt.url + request.path
         clock = asyncio.get_running_loop().time
         deadline = clock() + attempt.timeout_s
-        has_slot = False
+        has_slot, slots = False, self._slots[attempt.url]
         try:
             # A request that gets its slot in the last moment would only occupy the node.
-            async with asyncio.timeout(attempt.timeout_s / 2) as limit, self._slots[attempt.url]:
-                has_slot = True
-                limit.reschedule(deadline)
-                headers = request.headers_within(deadline - clock())
+            async with asyncio.timeout(attempt.timeout_s / (2 if slots.locked() else 1)) as limit, slots:
+                has_slot, sent_at = True, clock()
+                if (limit.when() or 0) < deadline:
+                    limit.reschedule(deadline)
+                headers = request.headers_within(deadline - sent_at)
                 if self._session.closed:
                     return CLOSED
                 async with self._session.request(method, url, data=request.body, headers=headers) as response:
@@ -63,6 +92,8 @@ class AsyncConnections:
                         body += part
                         if len(body) > MAX_RESPONSE_BYTES:
                             return TOO_LONG
+                if response.status == 200:
+                    slots.on_response(clock() - sent_at)
         except (aiohttp.ClientError, OSError) as error:
             return _failure(error) if has_slot else NO_SLOT
         return bytes(body) if response.status == 200 else failure_of(response.status, bytes(body))

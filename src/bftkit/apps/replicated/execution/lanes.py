@@ -158,6 +158,7 @@ class Lanes:
         self._expiries: dict[int, list[tuple[int, int]]] = _Memo(lambda period: _spans(rows, _prefix(period) + b"e"))
         """The row `e` of each period. A period without it has no rows."""
         self._usage: dict[bytes, int] = _Memo(lambda key: int.from_bytes(rows.library.get(key) or b""))
+        self._lane_ids: dict[tuple[Caller, str], bytes] = _Memo(lambda of: lane_id(*of))
         self._usage_keys: dict[tuple[int, str, Caller, bool], tuple[bytes, bytes]] = _Memo(lambda of: _usage_keys(*of))
 
     def begin(self, time_ms: int) -> None:
@@ -187,7 +188,7 @@ class Lanes:
 
     def _read(self, get: Callable[[bytes], bytes | None], caller: Caller, call: Call) -> list[bytes]:
         """Return a lane's rows. If the time has been set back, any may be the newest, even one of the next period."""
-        lane, last = lane_id(caller, call.lane), self._period + (call.expires_ms // PERIOD_MS > self._period)
+        lane, last = self._lane_ids[caller, call.lane], self._period + (call.expires_ms // PERIOD_MS > self._period)
         periods = range(self._period - 1, last + 1)
         return [data for period in periods if self._expiries[period] and (data := get(row_key(period, lane)))]
 
@@ -217,7 +218,7 @@ class Lanes:
 
     def record(self, share: str, caller: Caller, call: Call, result: Result) -> None:
         """Write the row of a call that has run."""
-        library, key = self._rows.library, row_key(self._period, lane_id(caller, call.lane))
+        library, key = self._rows.library, row_key(self._period, self._lane_ids[caller, call.lane])
         old, new = library.get(key), canonical(LaneRow(call.number, sha256(call.command).digest(), result))
         library.put(key, new)
         second, spans = call.expires_ms // 1_000, self._expiries[self._period]
@@ -225,17 +226,17 @@ class Lanes:
         if not spans or not low <= second <= high:
             spans[:] = [(min(low, second), max(high, second))]
             library.put(_prefix(self._period) + b"e", canonical(spans))
-        further = len(new) // BYTES_PER_CALL + BUILT_IN_CALLS * is_built_in(call.command)
+        further = len(new) // BYTES_PER_CALL + BUILT_IN_CALLS * (built_in := is_built_in(call.command))
         if isinstance(result, CommandFailure) and result.code == ErrorCode.TOO_MANY_STEPS:
             further += self._limits.max_calls_per_block  # or a block of such calls would run for hours
         if further:
             self.count(share, min(further, max(0, self._limits.max_calls_per_block - self._calls.get(share, 0)) // 2))
             self._long[caller] = self._long.get(caller, 0) + further
         # Anybody can make a key without an account, so such a key pays for every row.
-        is_exempt = bool(share) and not is_built_in(call.command) and active_rules().exempts_short_results
+        is_exempt = bool(share) and not built_in and active_rules().exempts_short_results
         free_bytes = FREE_ROW_BYTES if is_exempt else 0
         if growth := _cost(new, free_bytes) - _cost(old or b"", free_bytes):
-            for usage in self._usage_keys[self._period, share, caller, is_built_in(call.command)]:
+            for usage in self._usage_keys[self._period, share, caller, built_in]:
                 # The old row may have counted towards the other kind of calls. That count then stays as it is.
                 self._usage[usage] = size = max(0, self._usage[usage] + growth)
                 library.put(usage, size.to_bytes(8))

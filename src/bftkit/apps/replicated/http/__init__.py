@@ -4,7 +4,9 @@ Start with `api.py`, which has the routes.
 
 * `server.py`, `config.py`: `serve`, its settings, and HTTPS.
 * `connections.py`: accepts connections, and bounds what their peers can make the node hold.
-* `tokens.py`, `users.py`: the token file; who may do what, and how much at once.
+* `tokens.py`, `users.py`: the token file; who may do what.
+* `admission.py`: how much each user may have open at once.
+* `messages.py`: a request and a response.
 * `streams.py`: the WebSockets for watches and events.
 * `documents.py`, `problems.py`, `description.py`: values as JSON, errors, and the OpenAPI description.
 * `watched_files.py`: reloads the tokens and the certificates.

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl
@@ -10,8 +10,7 @@ from urllib.parse import parse_qsl
 import anyio
 import msgspec
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
-from starlette.requests import ClientDisconnect, HTTPConnection, Request
-from starlette.responses import Response
+from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 lazy from opentelemetry import context
@@ -20,10 +19,12 @@ lazy from opentelemetry.trace.propagation.tracecontext import TraceContextTextMa
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, with_place
+from bftkit.apps.replicated.http.admission import Admission, Capacity
 from bftkit.apps.replicated.http.config import HttpConfig
-from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES, STRANGER, connection_of
+from bftkit.apps.replicated.http.connections import MAX_BODY_BYTES, STRANGER
 from bftkit.apps.replicated.http.description import JSON, KEY_PATTERN, MSGPACK, describe
 from bftkit.apps.replicated.http.documents import Version, failure_in, result_json
+from bftkit.apps.replicated.http.messages import Request, Response
 from bftkit.apps.replicated.http.metrics import HttpMetrics, metrics_of
 from bftkit.apps.replicated.http.problems import PROBLEM_JSON, Problem, ProblemCode, problem_of
 from bftkit.apps.replicated.http.streams import Stream, Streams
@@ -55,8 +56,8 @@ _OFFENCES = {
 _REFUSALS = ProblemCode.UNAUTHORIZED, ProblemCode.FORBIDDEN
 """Those that are also events of the validator, for the audit log."""
 
-_HAS_RUN = "bftkit.has_run"
-"""A key in the scope of a request whose response has the result of a command."""
+_KEY = re.compile(KEY_PATTERN)
+_NO_TRACE = nullcontext()
 
 Route = Callable[[Request, User, str], Awaitable[Response]]
 """Answers a request. The string is the part of the path after the route's name."""
@@ -65,8 +66,9 @@ Route = Callable[[Request, User, str], Awaitable[Response]]
 class Api:
     """Serves one node."""
 
-    def __init__(self, node: Node, config: HttpConfig) -> None:
+    def __init__(self, node: Node, config: HttpConfig, max_connections: int) -> None:
         self._node, self._config = node, config
+        self._capacity = Capacity(max_connections, config.max_requests)
         self.users: Users = Users(node.account, config, node.validator.config)
         self.streams: Streams = Streams(node, self.users)
         self._active = Version(node.program, node.procedures)
@@ -94,7 +96,7 @@ class Api:
             if scope["type"] == "http":
                 await self._serve_request(Request(scope, receive), send)
             else:
-                await self._serve_stream(Stream(WebSocket(scope, receive, send)))
+                await self._serve_stream(Request(scope, receive), Stream(WebSocket(scope, receive, send)))
 
     @property
     def _version(self) -> Version:
@@ -102,54 +104,47 @@ class Api:
             self._active = Version(self._node.program, self._node.procedures)
         return self._active
 
-    @contextmanager
-    def _admitted(self, request: HTTPConnection) -> Iterator[User]:
-        user = self.users.identify(request)
-        with connection_of(request.scope).held(user.title), user.request(self._config.max_requests):
-            yield user
-
-    def _problem(self, request: HTTPConnection, error: Exception) -> Problem:
+    def _problem(self, request: Request, error: Exception) -> Problem:
         problem = problem_of(error)
-        if problem.code is ProblemCode.BUSY and _HAS_RUN in request.scope:  # "busy" promises that nothing was executed
+        if problem.code is ProblemCode.BUSY and request.has_run:  # "busy" promises that nothing was executed
             problem = Problem(ProblemCode.OUTCOME_UNKNOWN, f"the result cannot be sent: {problem}")
         self.metrics.responses.labels(problem.code.name.lower()).inc()
         if offence := _OFFENCES.get(problem.code):
-            connection = connection_of(request.scope)
+            connection = request.connection
             if connection.report(offence, f"{str(problem)!r:.200}") and problem.code in _REFUSALS:
                 details: dict[str, Any] = {"address": connection.address, "code": problem.code.name.lower()}
                 if problem.code is ProblemCode.FORBIDDEN and connection.user != STRANGER:
                     details["account"] = self._node.account
                 self._node.validator.record("token-refused", f"{connection.user} {offence}", **details)
         elif problem.code is ProblemCode.DEFECT:
-            connection_of(request.scope).report("has met an internal error", error=error)
+            request.connection.report("has met an internal error", error=error)
         return problem
 
     async def _serve_request(self, request: Request, send: Send) -> None:
-        connection = connection_of(request.scope)
-        with ExitStack() as admission:  # lasts until the peer has read the response
+        with Admission(self._capacity, request) as admission:  # lasts until the peer has read the response
             try:
-                if request.scope["path"] in ("/livez", "/readyz"):
-                    response = self._probe(request.scope["path"])
+                if request.path in ("/livez", "/readyz"):
+                    response = self._probe(request.path)
                 else:
-                    user = admission.enter_context(self._admitted(request))
-                    if self._node.validator.traces is not None:
-                        admission.enter_context(_callers_trace(request))
-                    response = await self._route(request, user)
-                    admission.enter_context(user.holding(len(response.body)))
+                    admission.admit(user := self.users.identify(request))
+                    with _NO_TRACE if self._node.validator.traces is None else _callers_trace(request):
+                        response = await self._route(request, user)
+                    admission.hold(user, len(response.body))
                 self._successes.inc()
             except ClientDisconnect:
                 raise
             except Exception as error:
                 problem = self._problem(request, error)
-                response = Response(problem.encode(), problem.code.status, problem.headers, PROBLEM_JSON)
-            response.raw_headers.append((b"cache-control", b"no-store"))
-            with connection.waiting_for_peer():
-                await response(request.scope, request.receive, send)
-                del response
-                await connection.drain()
+                response = Response(problem.encode(), PROBLEM_JSON, problem.code.status, problem.headers)
+            request.connection.wait_for_peer()
+            await response.send(send)
+            del response
+            request.connection.flush()
+            await request.connection.drain()
+            request.connection.end_wait()
 
     async def _route(self, request: Request, user: User) -> Response:
-        name, slash, rest = request.scope["path"][1:].partition("/")
+        name, slash, rest = request.path[1:].partition("/")
         if name in ("events", "watch"):
             raise Problem(ProblemCode.NOT_FOUND, "/events and /watch/NAME need a WebSocket")
         if name + slash not in self._routes:
@@ -161,17 +156,9 @@ class Api:
         return await route(request, user, rest)
 
     async def _body(self, request: Request, user: User, limit: int = MAX_BODY_BYTES) -> bytes:
-        parts, size, declared = [], 0, float(request.headers.get("content-length", 0))  # it may have too many digits
-        with connection_of(request.scope).waiting_for_peer():
-            if declared <= limit:
-                async for part in request.stream():
-                    parts.append(part)
-                    if (size := size + len(part)) > limit:
-                        break
-        if max(size, declared) > limit:
-            raise Problem(ProblemCode.TOO_LARGE, f"the body has more than {limit:,} bytes")
+        body = await request.read(limit)
         user.require()  # the token may have been revoked while the body was arriving
-        return b"".join(parts)
+        return body
 
     # --- Calls -------------------------------------------------------------------------------------------------------
 
@@ -223,12 +210,12 @@ class Api:
         except (Rejected, CommandFailed) as error:
             if not _wants_msgpack(request):
                 raise
-            return Response(msgspec.msgpack.encode(with_place(failure_in(error))), media_type=MSGPACK)
+            return Response(msgspec.msgpack.encode(with_place(failure_in(error))), MSGPACK)
         if _wants_msgpack(request):
-            return Response(msgspec.msgpack.encode(result), media_type=MSGPACK)
+            return Response(msgspec.msgpack.encode(result), MSGPACK)
         procedure = self._node.procedures.get(name, procedure)  # an upgrade may have overtaken the call
         body = await self.users.convert(user, len(result), partial(result_json, procedure, result))
-        return Response(body, media_type=JSON)
+        return Response(body, JSON)
 
     def _timeout_of(self, request: Request) -> float:
         """Return how long a command may wait. Its result is of no use once the caller has given up."""
@@ -237,19 +224,18 @@ class Api:
         return min(self._config.timeout_s, _number("Bftkit-Timeout", text, 0) / 1_000)
 
     async def _submit(self, request: Request, user: User, command: bytes) -> bytes:
-        lane, number, expires = (
-            _header(request, each) for each in ("Idempotency-Key", "Bftkit-Number", "Bftkit-Expires")
-        )
+        lane, number = _header(request, "Idempotency-Key"), _header(request, "Bftkit-Number")
+        expires = _header(request, "Bftkit-Expires")
         now_ms, timeout = self._node.now_ms(), self._timeout_of(request)
         if lane is None and number is None and expires is None:
             call = user.lanes.new_call(command, now_ms, timeout, user.name)
-        elif lane is None or not re.fullmatch(KEY_PATTERN, lane):
+        elif lane is None or not _KEY.fullmatch(lane):
             raise Problem(ProblemCode.MALFORMED, "Idempotency-Key must have 1 to 255 visible ASCII characters")
         else:
             expires_ms = _number("Bftkit-Expires", expires, now_ms + DEFAULT_EXPIRY_MS)
             call = Call(user.name, lane, _number("Bftkit-Number", number, 1), expires_ms, command)
         has_result = False
-        request.scope[_HAS_RUN] = True
+        request.has_run = True
         try:
             result, has_result = await self._node.submit_call(call, timeout=timeout), True
             return result
@@ -267,14 +253,14 @@ class Api:
     async def _transaction(self, request: Request, user: User, _: str) -> Response:
         data = await self._body(request, user)
         results = await self._node.submit_transaction(data, timeout=self._timeout_of(request))
-        request.scope[_HAS_RUN] = True
+        request.has_run = True
         encoded = msgspec.msgpack.encode([*map(with_place, results)])
         if _wants_msgpack(request):
-            return Response(encoded, media_type=MSGPACK)
+            return Response(encoded, MSGPACK)
         body = await self.users.convert(
             user, len(data) + len(encoded), partial(self._version.results_json, data, results)
         )
-        return Response(body, media_type=JSON)
+        return Response(body, JSON)
 
     # --- The chain and the node --------------------------------------------------------------------------------------
 
@@ -286,11 +272,11 @@ class Api:
         async with user.reading:  # so that a user's requests do not hold many blocks at once
             block, certificate = await self._node.validator.block(height)
             if _wants_msgpack(request):
-                return Response(msgspec.msgpack.encode((block, certificate)), media_type=MSGPACK)
+                return Response(msgspec.msgpack.encode((block, certificate)), MSGPACK)
             body = await self.users.convert(
                 user, len(block.payload), partial(self._version.block_json, block, certificate)
             )
-        return Response(body, media_type=JSON)
+        return Response(body, JSON)
 
     async def _proof(self, request: Request, user: User, _: str) -> Response:
         body = await self._body(request, user, MAX_PROOF_REQUEST_BYTES)
@@ -302,9 +288,9 @@ class Api:
             asked = msgspec.structs.replace(asked, caller=(self._node.account, user.name))
         proof = await self._node.prove(asked, timeout=self._config.timeout_s, name=user.title)
         if _wants_msgpack(request):
-            return Response(proof.encode(), media_type=MSGPACK)
+            return Response(proof.encode(), MSGPACK)
         document = {"height": proof.header.height, "proof": proof.encode().hex()}
-        return Response(msgspec.json.encode(document), media_type=JSON)
+        return Response(msgspec.json.encode(document), JSON)
 
     async def _status(self, *_: object) -> Response:
         node, status, genesis = self._node, self._node.validator.status(), self._node.validator.config.genesis
@@ -331,44 +317,44 @@ class Api:
         document |= {name: getattr(status, name) for name in shown + judged}
         # The sentences name addresses, which are for the operator and not for every client.
         document["troubles"] = [{"code": each.code.value, "peer": each.peer} for each in status.troubles]
-        return Response(msgspec.json.encode(json_form(document)), media_type=JSON)
+        return Response(msgspec.json.encode(json_form(document)), JSON)
 
     async def _schema(self, *_: object) -> Response:
-        return Response(canonical(self._node.program.served_schema()), media_type=MSGPACK)
+        return Response(canonical(self._node.program.served_schema()), MSGPACK)
 
     async def _openapi(self, _: Request, user: User, __: str) -> Response:
         version = self._version
         if self._description is None or self._description[0] is not version:
             self._description = version, msgspec.json.encode(describe(version, is_public=self._config.public))
-        return Response(self._description[1], media_type=JSON)
+        return Response(self._description[1], JSON)
 
     async def _metrics(self, *_: object) -> Response:
         text = await anyio.to_thread.run_sync(generate_latest, self._registry, limiter=self._scrapes)  # reads the disk
-        return Response(text, media_type=CONTENT_TYPE_LATEST)
+        return Response(text, CONTENT_TYPE_LATEST)
 
     def _probe(self, path: str) -> Response:
         """Answer without a token, and therefore with codes but no details."""
         if path == "/readyz" and not (status := self._node.validator.status()).is_ready:
             codes = ", ".join(each.code for each in status.troubles if each.prevents_readiness)
             raise Problem(ProblemCode.NOT_READY, f"the node does not follow the chain: {codes or 'stopped'}")
-        return Response(b"ok\n", media_type="text/plain")
+        return Response(b"ok\n", "text/plain; charset=utf-8")
 
     # --- WebSockets --------------------------------------------------------------------------------------------------
 
-    async def _serve_stream(self, stream: Stream) -> None:
-        socket, problem = stream.socket, None
+    async def _serve_stream(self, request: Request, stream: Stream) -> None:
+        path, problem = request.path, None
         await stream.accept()
-        with ExitStack() as admission:
+        with Admission(self._capacity, request) as admission:
             try:
-                user, path = admission.enter_context(self._admitted(socket)), socket.scope["path"]
+                admission.admit(user := self.users.identify(request))
                 if path == "/events":
-                    await self._events(stream, user, _parameters(socket))
+                    await self._events(stream, user, _parameters(request))
                 elif path.startswith("/watch/"):
-                    await self._watch(stream, user, path.removeprefix("/watch/"), _parameters(socket))
+                    await self._watch(stream, user, path.removeprefix("/watch/"), _parameters(request))
                 else:
                     raise Problem(ProblemCode.NOT_FOUND, "the WebSockets are /events and /watch/NAME")
             except Exception as error:
-                problem = self._problem(socket, error)
+                problem = self._problem(request, error)
             await stream.close(problem)
 
     async def _events(self, stream: Stream, user: User, parameters: dict[str, str]) -> None:
@@ -397,7 +383,7 @@ class Api:
 @contextmanager
 def _callers_trace(request: Request) -> Iterator[None]:
     """Make the span in the header `traceparent` the current one. The caller's `tracestate` and baggage are ignored."""
-    headers = {"traceparent": request.headers.get("traceparent", "")[:128]}
+    headers = {"traceparent": (request.header(b"traceparent") or "")[:128]}
     token = context.attach(TraceContextTextMapPropagator().extract(headers, context.Context()))
     try:
         yield
@@ -417,15 +403,15 @@ def _authorize(user: User, procedure: Procedure, call: bytes) -> None:
 
 
 def _is_msgpack(request: Request) -> bool:
-    return request.headers.get("content-type", "").lower().startswith(MSGPACK)
+    return (request.header(b"content-type") or "").lower().startswith(MSGPACK)
 
 
 def _wants_msgpack(request: Request) -> bool:
-    accepted = request.headers.get("accept", "")
+    accepted = request.header(b"accept") or ""
     return MSGPACK in accepted or (JSON not in accepted and _is_msgpack(request))
 
 
-def _parameters(request: HTTPConnection) -> dict[str, str]:
+def _parameters(request: Request) -> dict[str, str]:
     if not request.scope["query_string"]:
         return {}
     try:
@@ -451,12 +437,12 @@ def _require_none(parameters: dict[str, str]) -> None:
 
 
 def _header(request: Request, name: str) -> str | None:
-    if len(values := request.headers.getlist(name)) > 1:
+    if request.is_repeated(key := name.lower().encode()):
         raise Problem(ProblemCode.MALFORMED, f"the header {name} is repeated")
-    return values[0] if values else None
+    return request.header(key)
 
 
 def _number(name: str, text: str | None, default: int) -> int:
-    if text is not None and not re.fullmatch(r"[0-9]{1,16}", text):
+    if text is not None and not (text.isascii() and text.isdigit() and len(text) <= 16):
         raise Problem(ProblemCode.MALFORMED, f"{name} must be a number of up to 16 digits")
     return default if text is None else int(text)

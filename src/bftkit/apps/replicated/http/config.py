@@ -29,11 +29,12 @@ class HttpConfig:
             the caller.
         timeout_s: How long a request waits for the chain, in seconds.
         max_connections: Maximum number of connections. The process must be allowed three times as many open
-            files.
+            files. By default, it is 8,192, halved until the process's hard limit allows it.
         max_requests: Maximum number of one token's unanswered requests and open WebSockets. Callers without a token
             share one limit.
 
-            Keep it at most a quarter of `max_connections`, so that a few tokens cannot take all connections.
+            By default, a token may have as many as the server has left, which is at most half of `max_connections`.
+            Its large bodies may then have 256 MiB together, and each WebSocket counts as 1 MiB.
 
     Raises:
         ConfigurationError: A setting is invalid.
@@ -48,8 +49,8 @@ class HttpConfig:
     tls_key: str | os.PathLike[str] | None = None
     tls_client_ca: str | os.PathLike[str] | None = None
     timeout_s: float = 10.0
-    max_connections: int = 512
-    max_requests: int = 128
+    max_connections: int | None = None
+    max_requests: int | None = None
 
     def __post_init__(self) -> None:
         try:
@@ -68,5 +69,7 @@ class HttpConfig:
             except ValueError as error:
                 raise ConfigurationError(f"origins cannot contain {origin!r}: {error}") from None
         for name in ("timeout_s", "max_connections", "max_requests"):
-            if not isinstance(value := getattr(self, name), int | float) or not 0 < value < math.inf:
+            if (value := getattr(self, name)) is None and name != "timeout_s":
+                continue
+            if not isinstance(value, int | float) or not 0 < value < math.inf:
                 raise ConfigurationError(f"{name} must be a positive number, not {value!r}")

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from email.utils import formatdate
-from typing import Any
+from typing import Any, cast
 
 import anyio
 import httptools
@@ -35,9 +35,11 @@ MAX_BODY_BYTES = 1 << 20
 MAX_HEAD_BYTES, MAX_HEADERS = 16 << 10, 100
 """The size of all parts of a request other than its body, and the number of its headers."""
 MAX_POSTED_BYTES = 4 << 10
-"""The size of the frames that a WebSocket collects for one write."""
+"""The size of the frames, or of the parts of a response, that a connection collects for one write."""
 MAX_PIPELINED = 4
 """The number of unanswered requests on one connection."""
+MIN_STRANGERS = 512
+"""The connections that have shown no valid token may be so many, or a quarter of the limit. Each has buffers."""
 FRAME_RATE, FRAME_BURST = 2, 32
 """The WebSocket frames that a peer may send in a second, and at once. A reader sends only its query and pings."""
 REPORT_INTERVAL_S = 60.0
@@ -69,8 +71,8 @@ class Connection:
         self.deadline: float = math.inf
         self.lifetime: anyio.CancelScope = anyio.CancelScope()
         """Cancelled to close the connection, and when the peer has closed it."""
-        self.requests: set[anyio.CancelScope] = set()
-        """The running requests, which get a deadline when the connection is closed."""
+        self.requests: dict[asyncio.Task[Any], asyncio.TimerHandle | None] = {}
+        """The running requests. Each gets a timer that cancels it when the connection is closed."""
         self.unanswered: int = 0
         self.holders: int = 0
         self.drained: anyio.Event | None = None
@@ -91,26 +93,49 @@ class Connection:
         self.report(offence)
         self.lifetime.cancel()
 
-    @contextmanager
-    def held(self, user: str) -> Iterator[None]:
+    def hold(self, user: str) -> None:
         """Keep the connection for an admitted request."""
         self._owner.remove_idle(self)
         self.user, self.deadline, self.holders = user, math.inf, self.holders + 1
-        try:
-            yield
-        finally:
-            self.holders -= 1
-            self._owner.add_idle(self)
+
+    def release(self) -> None:
+        """Undo `hold`."""
+        self.holders -= 1
+        self._owner.add_idle(self)
+
+    def wait_for_peer(self) -> None:
+        """Close the connection unless `end_wait` follows in time."""
+        self.deadline = time.monotonic() + PEER_TIMEOUT_S
+
+    def end_wait(self) -> None:
+        """Undo `wait_for_peer`."""
+        if self.holders:
+            self.deadline = math.inf
 
     @contextmanager
     def waiting_for_peer(self) -> Iterator[None]:
         """Close the connection if the body of `with` takes too long."""
-        self.deadline = time.monotonic() + PEER_TIMEOUT_S
+        self.wait_for_peer()
         try:
             yield
         finally:
-            if self.holders:
-                self.deadline = math.inf
+            self.end_wait()
+
+    def write(self, data: bytes) -> None:
+        """Write a part of a response. Uvicorn would make one system call for the head, and one for the body."""
+        if not self.post(data) and self.transport is not None:
+            self.flush()
+            self.transport.write(data)
+
+    def is_closing(self) -> bool:
+        """Return whether nothing more can be written."""
+        return self.transport is None or self.transport.is_closing()
+
+    def close(self) -> None:
+        """Close the connection after the last response."""
+        self.flush()
+        if self.transport is not None:
+            self.transport.close()
 
     def post(self, data: bytes) -> bool:
         """Write a few bytes in the next turn of the event loop, with all others posted until then, or return False."""
@@ -178,12 +203,13 @@ class Connections:
 
     async def _serve_request(self, scope: Scope, receive: Receive, send: Send) -> None:
         connection = connection_of(scope)
-        connection.requests.add(running := anyio.move_on_after(None if connection in self.open else PEER_TIMEOUT_S))
+        task = cast("asyncio.Task[Any]", asyncio.current_task())  # cheaper than a cancel scope
+        connection.requests[task] = None if connection in self.open else _cancel_later(task)
         try:
-            with running:
-                await self._application(scope, receive, send)
+            await self._application(scope, receive, send)
         finally:
-            connection.requests.remove(running)
+            if timer := connection.requests.pop(task):
+                timer.cancel()
             connection.unanswered -= 1
             self.add_idle(connection)
 
@@ -202,19 +228,23 @@ class Connections:
 
     def _add(self, accepted: socket.socket, address: Any, tasks: TaskGroup) -> None:
         connection = Connection(self, address[0])
+        if len(strangers := self._idle[True]) >= max(MIN_STRANGERS, self._limit // 4):
+            self._displace(next(iter(strangers)))
         if len(self.open) >= self._limit:
             # Refusing the new connection would let silent peers lock out all users. The larger group loses one, so
             # that neither strangers nor a user's spare connections displace the other group.
             larger = max(self._idle, key=len)
-            oldest = next(iter(larger), connection)
-            oldest.abort("has lost a connection, because max_connections is reached")
-            self._remove(oldest)
+            self._displace(oldest := next(iter(larger), connection))
             if oldest is connection:
                 accepted.close()
                 return
         self.open[connection] = None
         self.add_idle(connection)
         tasks.start_soon(self._run, connection, accepted)
+
+    def _displace(self, connection: Connection) -> None:
+        connection.abort("has lost a connection, because max_connections is reached")
+        self._remove(connection)
 
     async def _run(self, connection: Connection, accepted: socket.socket) -> None:
         def protocol() -> Any:
@@ -244,8 +274,8 @@ class Connections:
     def _remove(self, connection: Connection) -> None:
         self.remove_idle(connection)
         self.open.pop(connection, None)
-        for request in connection.requests:  # not at once, so that leaving does not free a user's slot for more work
-            request.deadline = anyio.current_time() + PEER_TIMEOUT_S
+        for task, timer in connection.requests.items():
+            connection.requests[task] = timer or _cancel_later(task)
 
     def sweep(self) -> None:
         """Close the connections whose deadlines have passed, free the closed ones, and update the `Date` header."""
@@ -274,6 +304,11 @@ class Connections:
             for task in self._state.tasks:
                 task.cancel()
             await asyncio.wait(self._state.tasks, timeout=0.1)
+
+
+def _cancel_later(request: asyncio.Task[Any]) -> asyncio.TimerHandle:
+    """End a request without a connection. Not at once, so that leaving does not free a user's slot for more work."""
+    return request.get_loop().call_later(PEER_TIMEOUT_S, request.cancel)
 
 
 def _tracked(protocol: Any) -> Any:
@@ -309,7 +344,7 @@ def _bounded_http(protocol: Any) -> Any:
     """Bound the requests of a connection. The methods `on_...` are the callbacks of `httptools`."""
 
     class BoundedHttp(_tracked(protocol)):  # type: ignore[misc]
-        _head_bytes = _headers = 0
+        _head_bytes = 0
 
         def data_received(self, data: bytes) -> None:
             self.tracked.count_received(data)
@@ -351,18 +386,19 @@ def _bounded_http(protocol: Any) -> Any:
                 raise ValueError(offence)  # stops the parser
 
         def on_message_begin(self) -> None:
-            self._headers = 0
             self.tracked.unanswered += 1
             self._require(self.tracked.unanswered <= MAX_PIPELINED, "has pipelined too many requests")
             super().on_message_begin()
 
         def on_header(self, name: bytes, value: bytes) -> None:
-            self._headers += 1
-            self._require(self._headers <= MAX_HEADERS, "has sent too many headers")
+            self._require(len(self.headers) < MAX_HEADERS, "has sent too many headers")
             super().on_header(name, value)
 
         def on_headers_complete(self) -> None:
-            if not self.parser.should_upgrade() or self._should_upgrade():  # see `_upgrade`
+            if not self.parser.should_upgrade():
+                super().on_headers_complete()
+                self.cycle.transport = self.tracked  # for `write`, `is_closing` and `close`
+            elif self._should_upgrade():  # see `_upgrade`
                 super().on_headers_complete()
 
         def on_body(self, body: bytes) -> None:

@@ -25,6 +25,10 @@ from bftkit.extras import missing_extra
 lazy from bftkit.apps.replicated.http.api import Api
 lazy from bftkit.apps.replicated.http.connections import Connections
 
+DEFAULT_CONNECTIONS = 8_192
+"""One token may take half of them: enough to fill its account's quota in one block while the next one fills."""
+FEWEST_CONNECTIONS = 256
+"""The lowest default, for a process that may open few files."""
 SWEEP_S = 0.25
 """The time between two checks of the deadlines and of the token file, in seconds."""
 SHUTDOWN_S = 2.0
@@ -76,8 +80,7 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
             f"tokens need an account, but this node signs with {key}, which no account of the genesis has; "
             "pass `call_key` to the Node, or `account` if the key was added later"
         )
-    require_file_descriptors(config.max_connections)
-    api, connections = _parts(node, config)
+    api, connections = _parts(node, config, _reserve_connections(config.max_connections))
     with _listen(config) as listener, single_error(), api.metrics.counting(connections.open, api.streams.open):
         host, port = split_address(config.listen)[0], listener.getsockname()[1]
         try:
@@ -98,14 +101,26 @@ async def serve(node: Node, config: HttpConfig) -> AsyncIterator[HttpServer]:
                 await connections.end_requests(0)
 
 
-def _parts(node: Node, config: HttpConfig) -> tuple[Api, Connections]:
+def _reserve_connections(wanted: int | None) -> int:
+    """Return the maximum number of connections, for which the process has files, or raise ConfigurationError."""
+    count = wanted or DEFAULT_CONNECTIONS
+    while wanted is None and count > FEWEST_CONNECTIONS:
+        with suppress(ConfigurationError):
+            require_file_descriptors(count)
+            return count
+        count //= 2
+    require_file_descriptors(count)
+    return count
+
+
+def _parts(node: Node, config: HttpConfig, max_connections: int) -> tuple[Api, Connections]:
     """Build the parts that need the extra."""
-    api = Api(node, config)
+    api = Api(node, config, max_connections)
     headers = "Authorization", "Idempotency-Key", "Bftkit-Number", "Bftkit-Expires", "Bftkit-Timeout", "traceparent"
     application = CORSMiddleware(api, [*config.origins], ("GET", "POST"), headers) if config.origins else api
     paths = [Path(each) for each in (config.tls_certificate, config.tls_key, config.tls_client_ca) if each is not None]
     tls = WatchedFiles(paths, partial(_tls_context, config)) if paths else None
-    connections = Connections(application, config.max_connections, tls, api.users.garbage)
+    connections = Connections(application, max_connections, tls, api.users.garbage)
     return api, connections
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import anyio
-from starlette.requests import HTTPConnection
 
 from bftkit.apps.garbage import Garbage
 from bftkit.apps.replicated.http.config import HttpConfig
+from bftkit.apps.replicated.http.messages import Request
 from bftkit.apps.replicated.http.problems import Problem, ProblemCode
 from bftkit.apps.replicated.http.tokens import CALL, GOVERN, READ, RELAY, WRITE, Token, digest_of_token, read_tokens
 from bftkit.apps.replicated.http.watched_files import WatchedFiles
@@ -41,7 +41,11 @@ class User:
         self.converting: anyio.Lock = anyio.Lock()
         self.reading: anyio.Lock = anyio.Lock()
         """Lets one request at a time hold a block in memory."""
-        self._requests = self._unsent_bytes = 0
+        self.requests: int = 0
+        """The number of the user's admitted requests and WebSockets."""
+        self.body_bytes: int = 0
+        """The size of their large bodies."""
+        self._unsent_bytes = 0
         self._has_sent = anyio.Event()
 
     def require(self, *rights: str) -> None:
@@ -57,17 +61,6 @@ class User:
         general = READ if procedure.is_query else GOVERN if procedure.name.startswith(BUILT_IN) else WRITE
         self.require(general, CALL + procedure.name)
 
-    @contextmanager
-    def request(self, limit: int) -> Iterator[None]:
-        """Count a request or a WebSocket, or raise a Problem if the user has `limit` of them."""
-        if self._requests >= limit:
-            raise Problem(ProblemCode.BUSY, f"{self.title} has {limit:,} requests and WebSockets open at this node")
-        self._requests += 1
-        try:
-            yield
-        finally:
-            self._requests -= 1
-
     def _has_room(self, size: int) -> bool:
         return size <= SMALL_BYTES or self._unsent_bytes <= MAX_UNSENT_BYTES
 
@@ -76,20 +69,28 @@ class User:
         while not self._has_room(size):
             await self._has_sent.wait()
 
-    @contextmanager
-    def holding(self, size: int) -> Iterator[None]:
+    def hold(self, size: int) -> None:
         """Count bytes that wait for the user, or raise a Problem if too many do."""
         self._garbage.add(size)  # also if they are refused, because the traceback keeps them
         if not self._has_room(size):
             raise Problem(ProblemCode.BUSY, f"{self.title} has too many unread responses at this node")
         self._unsent_bytes += size
+
+    def release(self, size: int) -> None:
+        """Undo `hold`."""
+        was_full, self._unsent_bytes = self._unsent_bytes > MAX_UNSENT_BYTES, self._unsent_bytes - size
+        if was_full and self._unsent_bytes <= MAX_UNSENT_BYTES:
+            self._has_sent.set()
+            self._has_sent = anyio.Event()
+
+    @contextmanager
+    def holding(self, size: int) -> Iterator[None]:
+        """Count bytes during a `with` block, as `hold` does."""
+        self.hold(size)
         try:
             yield
         finally:
-            was_full, self._unsent_bytes = self._unsent_bytes > MAX_UNSENT_BYTES, self._unsent_bytes - size
-            if was_full and self._unsent_bytes <= MAX_UNSENT_BYTES:
-                self._has_sent.set()
-                self._has_sent = anyio.Event()
+            self.release(size)
 
 
 class Users:
@@ -122,34 +123,35 @@ class Users:
         for user in earlier.values():
             user.rights = None
 
-    def identify(self, request: HTTPConnection) -> User:
+    def identify(self, request: Request) -> User:
         """Return the user who has sent a request, or raise a Problem."""
-        offered = [each for each in request.scope.get("subprotocols", ()) if each.startswith(TOKEN_SUBPROTOCOL)]
-        shown = request.headers.getlist("authorization") + [each.replace(".", " ", 1) for each in offered]
+        shown = [] if (header := request.header(b"authorization")) is None else [header]
+        for offered in request.scope.get("subprotocols", ()):
+            shown += [offered.replace(".", " ", 1)] if offered.startswith(TOKEN_SUBPROTOCOL) else []
         if not shown and self._config.public:
             self._refuse_foreign_pages(request)
             return self._anonymous
-        if not shown and request.scope["path"] == "/transactions":
+        if not shown and request.path == "/transactions":
             needed = f"this node is not public, so even a signed transaction needs a token with the right {RELAY}"
             raise Problem(ProblemCode.UNAUTHORIZED, needed)
         scheme, _, text = shown[0].partition(" ") if len(shown) == 1 else ("", "", "")
-        if scheme.lower() != "bearer":
+        if scheme.lower() != "bearer" or request.is_repeated(b"authorization"):
             raise Problem(ProblemCode.UNAUTHORIZED, "send one token, as `Authorization: Bearer TOKEN`")
         self.refresh()
         if (user := self._by_digest.get(digest_of_token(text.strip()))) is None:
             raise Problem(ProblemCode.UNAUTHORIZED, "the token is unknown, revoked, or of another account")
         return user
 
-    def _refuse_foreign_pages(self, request: HTTPConnection) -> None:
+    def _refuse_foreign_pages(self, request: Request) -> None:
         """Raise a Problem if a page that is not in `origins` may have sent a request. The network may be private."""
         if "*" in self._config.origins:
             return
         # After DNS rebinding, the browser takes this port for the page's own site, and a GET has no `Origin`.
-        host = request.headers.get("host")
+        host = request.header(b"host")
         if self._config.tls_certificate is None and not self._guard.admits(host):
             raise Problem(ProblemCode.MISDIRECTED, self._guard.refusal(host))
         # CORS does not stop a page's WebSockets.
-        origin = request.headers.get("origin")
+        origin = request.header(b"origin")
         if origin is not None and origin not in self._config.origins:
             raise Problem(ProblemCode.FORBIDDEN, "the request's origin is not in the node's `origins`")
 

@@ -13,6 +13,7 @@ Under overload, a call that would get no result in time is refused when it arriv
 """
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -41,6 +42,9 @@ RETRY_S: Final = 0.1
 LOOKUP_S: Final = 0.25
 """How often a node looks for the results of a transaction that stays in the mempool, in seconds."""
 
+TIMER_S: Final = 0.01
+"""The time within which the timeouts of calls expire together, in seconds."""
+
 MAX_FLIGHTS: Final = 8
 BATCH_BYTES: Final = 1 << 17
 """The number of this node's transactions in the mempool, and the size from which one takes no further call."""
@@ -67,6 +71,11 @@ class _Waiter:
     was_admitted: bool = False
     """Whether the mempool has admitted an earlier transaction with the call."""
     has_ended: anyio.Event = field(default_factory=anyio.Event)
+
+    @property
+    def deadline(self) -> float:
+        """When the caller gives up."""
+        return self.arrived_at + self.timeout
 
 
 class _Delivery(NamedTuple):
@@ -107,6 +116,8 @@ class Sender:
         """The waiters whose calls are in no transaction, in the order of their arrival."""
         self._flights, self._has_news, self._is_closed = 0, anyio.Event(), False
         self._has_batch = anyio.Event()
+        self._alarm = anyio.CancelScope()
+        """Has the earliest deadline of the waiters. A timer for each would cost more than the rest of `order`."""
         self._backlog = Backlog()
         self._calls_in_flight = 0
         self._answered = 0
@@ -126,8 +137,9 @@ class Sender:
         try:
             if not self._is_closed:
                 ahead = len(self._queue) + self._calls_in_flight
-                with self._backlog.admitted(timeout, at_least=ahead), anyio.move_on_after(timeout):
+                with self._backlog.admitted(timeout, at_least=ahead):
                     self._waiters[waiter] = self._queue[waiter] = None
+                    self._alarm.deadline = min(self._alarm.deadline, waiter.deadline)
                     self._notify()
                     await waiter.has_ended.wait()
         except NotAccepted:
@@ -209,6 +221,7 @@ class Sender:
 
     async def run(self, tasks: TaskGroup) -> None:
         """Send transactions until cancelled. While the key cannot sign, the calls wait."""
+        tasks.start_soon(self._end_expired_waits)
         next_report, is_insistent = anyio.current_time(), False
         while True:
             while not self._queue or not self._has_room():
@@ -244,6 +257,18 @@ class Sender:
             self._answered = 0
             tasks.start_soon(self._fly, data, transaction, waiters)
 
+    async def _end_expired_waits(self) -> None:
+        while True:
+            now, earliest = anyio.current_time(), math.inf
+            for waiter in self._waiters:
+                if waiter.deadline <= now:
+                    self._queue.pop(waiter, None)
+                    waiter.has_ended.set()
+                else:
+                    earliest = min(earliest, waiter.deadline)
+            with anyio.CancelScope(deadline=max(earliest, now + TIMER_S)) as self._alarm:
+                await anyio.sleep_forever()
+
     def _has_room(self) -> bool:
         """Return whether to send a further transaction. A call that is still in the queue can be refused."""
         useful = BLOCKS_IN_FLIGHT * self._chain.genesis.depth * self._chain.max_calls()
@@ -273,7 +298,7 @@ class Sender:
         late = []
         for waiter in self._queue:
             wait_s = self._backlog.wait_s(self._calls_in_flight, waiter.timeout)
-            if waiter.is_sent or now + wait_s <= waiter.arrived_at + waiter.timeout or not wait_s:
+            if waiter.is_sent or now + wait_s <= waiter.deadline or not wait_s:
                 break
             late.append(waiter)
         for waiter in late:
