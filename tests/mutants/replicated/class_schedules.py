@@ -31,12 +31,13 @@ class ClassSchedules(msgspec.Struct, frozen=True):
 
 _CLASS = "bftkit.apps.replicated."
 _LANES, _GOVERNANCE = _CLASS + "execution.lanes:", _CLASS + "model.governance:"
+_CALLS = _CLASS + "node.block_calls:BlockCalls."
 _STATE, _TRANSACTION = _CLASS + "node.state:State.", _CLASS + "node.transaction:"
 
 # Each row has the rule, the function, its texts with their replacements, and the profile.
 # fmt: off
 _RULES = [
-    ("a lane does not belong to the signing key", _STATE + "_run",
+    ("a lane does not belong to the signing key", _CALLS + "run",
      "lanes.fate(share, caller, call,", "lanes.fate(share, own := Caller(transaction.key.hex(), call.name), call,",
      "results[-1] = b", "lanes.record(share, own, call, results[-1]); results[-1] = b", "calm"),
     ("a lane belongs to an account", _LANES + "lane_id", "caller.account, ", "", "byzantine"),
@@ -47,9 +48,9 @@ _RULES = [
     ("a read waits at the barrier", "bftkit.testing.simulator.classes.node:ClassNode.is_fresh",
      "self.fresh.number >= barrier and ", "", "network"),
     ("a transaction is signed", _TRANSACTION + "check", "if not verify(", "if False and not verify(", "byzantine"),
-    ("the state confirms an account", _STATE + "_run", "share == transaction.account", "True",
+    ("the state confirms an account", _CALLS + "run", "share == transaction.account", "True",
      "(transaction.account or not is_skipped) and", "not transaction.account and", "byzantine"),
-    ("another key needs an open command", _STATE + "_refusal", "if failure is None", "if True", "byzantine"),
+    ("another key needs an open command", _CALLS + "_refusal", "if failure is None", "if True", "byzantine"),
     ("a change needs the threshold", _GOVERNANCE + "Governance._approve", "(digest) - 1", "(digest) - 3",
      "byzantine"),
     ("an upgrade waits for the validators", _GOVERNANCE + "Charter.confirmed_schema", " or self.missing()", "",

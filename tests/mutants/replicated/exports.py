@@ -48,7 +48,7 @@ MUTANTS = (
         "import: a second line overwrites a row",
         "An import drops no line.",
         "export.importer:RowImporter._add_row",
-        "self._state.read(field.row_of(key)) is not None",
+        "state.rows.get(row) is not None",
         "False",
         fails(refuses, "duplicate key"),
     ),

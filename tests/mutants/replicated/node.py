@@ -15,6 +15,7 @@ from tests.apps.replicated.state import test_batching as batching
 from tests.mutants.runner import Mutant, fails, rewriting
 
 _LANES, _GOVERNANCE, _STATE = "execution.lanes:", "model.governance:", "node.state:State."
+_CALLS = "node.block_calls:BlockCalls."
 _APPLICATION = "node.application:ClassApplication."
 _READ = "node.timed_read:TimedRead."
 _SENDER = "node.sender:Sender."
@@ -35,7 +36,7 @@ _EITHER = governance.test_either_the_application_or_the_accounts_govern
 _UPGRADE = governance.test_readers_see_an_upgrade_only_after_the_commit_of_its_verdict
 _INVISIBLE = node.test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forgets_it
 _PRIVATE = publishing.test_no_mempool_proposer_or_validator_takes_a_private_call
-_LIMIT = reading.test_a_query_ends_at_its_first_row_after_the_limit_and_its_pauses_do_not_count
+_LIMIT = reading.test_a_query_ends_at_its_first_row_after_the_limit
 _PASSED = reading.test_blocks_pass_a_query_which_keeps_its_state_and_leaves_no_garbage
 _AT_ONCE = sender.test_a_call_is_signed_at_once_and_those_that_arrive_meanwhile_share_the_next_transaction
 _SKIP = app.test_a_skipped_call_or_hook_has_no_effect_in_its_block_and_runs_in_the_next
@@ -66,7 +67,7 @@ _RULES = [
      app.test_a_lane_takes_only_higher_numbers_and_reports_a_conflict),
     ("an expired call does not run", _LANES + "Lanes.fate", "expires_ms <= time_ms", "expires_ms < time_ms", _WINDOW),
     ("an early call does not run", _LANES + "Lanes.fate", "time_ms + PERIOD_MS", "time_ms + 2 * PERIOD_MS", _WINDOW),
-    ("a call that may still run stays in the mempool", _STATE + "_run", "is_applied &= fate", "fate", _WINDOW),
+    ("a call that may still run stays in the mempool", _CALLS + "run", "is_applied &= fate", "fate", _WINDOW),
     ("the previous period counts", _LANES + "Lanes._read", "self._period - 1", "self._period",
      _OUTLIVES, PERIOD_MS - 1),
     ("the previous period is kept", _LANES + "Lanes.begin", "period < self._period - 1", "period < self._period",
@@ -78,12 +79,12 @@ _RULES = [
     ("older periods are deleted", _LANES + "Lanes.begin", "(before - 1, before)", "(before,)", _OUTLIVES, 0),
     ("the state confirms an account", _GOVERNANCE + "Governor.signs_for", "key in _KEY_LISTS.decode(data)", "True",
      governance.test_an_account_changes_its_own_keys_at_once),
-    ("a removed key signs nothing more", _STATE + "_refusal",
+    ("a removed key signs nothing more", _CALLS + "_refusal",
      "self._governor.signs_for(transaction.key, transaction.account)",
-     "self.committed.share_of(transaction)", governance.test_an_account_changes_its_own_keys_at_once),
-    ("another key needs an open command and its check", _STATE + "_refusal", "if failure is None", "if True",
+     "state.share_of(transaction)", governance.test_an_account_changes_its_own_keys_at_once),
+    ("another key needs an open command and its check", _CALLS + "_refusal", "if failure is None", "if True",
      _OPEN),
-    ("the execution repeats the check", _STATE + "_run", "transaction.account or not is_skipped", "transaction.account",
+    ("the execution repeats the check", _CALLS + "run", "transaction.account or not is_skipped", "transaction.account",
      app.test_the_execution_repeats_the_check_of_another_key),
     ("a block has a quota", _LANES + "Lanes.fate", "Fate.BLOCK_FULL if", "Fate.RUNS if", _BLOCK),
     ("a long result counts as further calls", _LANES + "Lanes.record", "len(new) // BYTES_PER_CALL", "0", _BLOCK),
@@ -94,14 +95,14 @@ _RULES = [
     ("governance has a reserve", _LANES + "_usage_keys", "* built_in", "* 0", _ROOM),
     ("an approval covers the types of the options", _GOVERNANCE + "_options_of", "repr(value)", "value",
      governance.test_options_that_only_python_finds_equal_make_another_change, 1.0),
-    ("only a block makes a call expire", _STATE + "_obstacles", "min(now_ms, call.expires_ms - 1)", "now_ms",
+    ("only a block makes a call expire", _CALLS + "obstacles", "min(now_ms, call.expires_ms - 1)", "now_ms",
      app.test_only_a_committed_block_makes_a_call_expire_and_the_call_causes_one),
-    ("a mempool admits only a key of the account", _STATE + "_obstacles", 'transaction.account not in ("", share)',
+    ("a mempool admits only a key of the account", _CALLS + "obstacles", 'transaction.account not in ("", share)',
      "False", app.test_a_key_signs_only_for_an_account_that_has_it),
     ("only a key of the account learns a result", "node.node:Node._relay",
      "raise TransactionRejected(not_a_signer(transaction))",
      "pass", sender.test_a_false_account_learns_no_result_but_a_key_that_removes_itself_does),
-    ("a new key uses no other quota", _STATE + "_run", "share == transaction.account", "True",
+    ("a new key uses no other quota", _CALLS + "run", "share == transaction.account", "True",
      app.test_a_key_that_a_block_adds_signs_from_the_next_block),
     ("leaving validators confirm an upgrade", _GOVERNANCE + "Charter.missing", "self.confirmers()",
      "self.validators_after(change)", _LEAVING, 0, 4, {"version": 2}),
@@ -177,7 +178,8 @@ _RULES = [
     ("a removal outranks a pending change", _GOVERNANCE + "Governance._adopt", "if charter.pending and", "if False and",
      governance.test_a_pending_change_cannot_bring_back_an_account_that_was_removed_later),
     ("readers use the committed version", _STATE + "_show", "self._rows.generation += 1", "pass", _UPGRADE),
-    ("a query has a time limit", _READ + "_on_access", "> self._limit_s", "> 1e9", _LIMIT),
+    ("a query has a time limit", _READ + "_on_access", "> self._limit_s", "> 1e9", _LIMIT, 10, 7),
+    ("a query has a limit on its CPU time", _READ + "_on_access", "> QUERY_LIMIT_S", "> 1e9", _LIMIT, 0, 41),
     ("a long query keeps its tree", _READ + "_pause", "rows.application, self._own\n", "[rows.application] * 2\n",
      _PASSED, 0),
     ("the store keeps a long query's nodes", _READ + "_pause", "self._pin.enter_context(store.pinned())", "pass",
@@ -201,9 +203,9 @@ _RULES = [
      sender.test_a_transaction_has_at_most_the_quota_of_its_account),
     ("a sync includes the held commits", "state.batching:BatchingDatabase.sync", "self.write()", "pass",
      batching.test_readers_see_every_commit_and_a_crash_leaves_a_whole_one),
-    ("a note for the audit log is not repeated", _STATE + "commit", " and is_plain", "",
+    ("a note for the audit log is not repeated", _STATE + "_may_hold", " and is_plain", "",
      disk.test_a_block_for_the_audit_log_is_written_at_once),
-    ("a skipped call does not run", _STATE + "_run", "elif is_skipped:", "elif False:", _SKIP, "write", ["a"], 2),
+    ("a skipped call does not run", _CALLS + "run", "elif is_skipped:", "elif False:", _SKIP, "write", ["a"], 2),
     ("a skip ends with its last block", _STATE + "_skipped_in", " <= each.last", "", _SKIP, "write", ["a"], 2),
     ("a skipped hook does not run", "execution.user_code:CommandRunner._run_hook", "hook.name in self.skipped", "False",
      _SKIP, "count", ["a", "a"], 1),

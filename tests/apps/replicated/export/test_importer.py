@@ -21,6 +21,7 @@ from bftkit import (
 )
 from bftkit.apps.replicated import Limits, migration
 from bftkit.apps.replicated.export import files
+from bftkit.apps.replicated.export.importer import RowImporter
 from bftkit.apps.replicated.node.state import DATABASE_FILE
 from bftkit.chain import MemoryDatabase, MemoryNetwork, MemoryStorage
 from tests.apps.replicated.export.shop import END, HEADER, Shop, cluster_from, first_app_hash, order, write_lines
@@ -207,6 +208,16 @@ async def test_an_interrupted_import_starts_again_and_leaves_no_blobs_behind(tmp
     interrupted.state.commits_left = math.inf
     assert await interrupted.start_from(file) == await clean.start_from(file)
     assert interrupted.state.blobs == clean.state.blobs
+
+
+@pytest.mark.anyio
+async def test_rows_that_go_straight_into_the_tree_give_the_hash_that_transactions_give(tmp_path, monkeypatch):
+    keys = [str(number * 37 % 300) for number in range(300)]
+    rows = ({"table": "entries", "key": key, "value": "x" * int(key)} for key in keys)
+    file = write_lines(tmp_path / "file", [HEADER, *rows, END])
+    direct = await StateStorage().start_from(file)
+    monkeypatch.setattr(RowImporter, "_simple_tables", property(lambda _: (), lambda *_: None), raising=False)
+    assert await StateStorage().start_from(file) == direct
 
 
 @pytest.mark.anyio

@@ -356,7 +356,7 @@ def test_long_results_take_bounded_memory():
 
 
 def test_the_caller_of_slow_commands_is_named(caplog, monkeypatch):
-    monkeypatch.setattr("bftkit.apps.replicated.node.state.SLOW_BLOCK_S", 0)
+    monkeypatch.setattr("bftkit.apps.replicated.node.block_calls.SLOW_BLOCK_S", 0)
     chain = Blocks()
     chain.run(chain.signed(chain.new_call(name="eve")))
     assert "the calls of 'acme/eve' took" in caplog.text

@@ -159,19 +159,23 @@ async def test_the_node_can_commit_a_block_before_all_readers_have_got_the_last_
 
 
 def test_a_query_is_interrupted_after_its_time(monkeypatch, caplog):
-    monkeypatch.setattr(state, "QUERY_LIMIT_S", 0.01)
+    monkeypatch.setattr(timed_read, "QUERY_LIMIT_S", 0.01)
     chain = Blocks(Slow)
     with pytest.raises(NotReady, match="interrupted"):
         chain.call(Slow.spin)
     assert "in spin" in caplog.text and chain.call(Diary.write, "a") == 1
 
 
-def test_a_query_ends_at_its_first_row_after_the_limit_and_its_pauses_do_not_count(monkeypatch):
+@pytest.mark.parametrize(("pause_s", "rows"), [(0, 41), (10, 7)], ids=["CPU time", "lifetime"])
+def test_a_query_ends_at_its_first_row_after_the_limit(pause_s, rows):
     chain, row_s, pauses = Blocks(Slow), 0.125, []
-    monkeypatch.setattr(timed_read, "time", SimpleNamespace(monotonic=lambda: len(runs) * row_s + len(pauses)))
-    with giving_way(lambda: pauses.append(1)), pytest.raises(NotReady, match="interrupted") as raised:
-        chain.call(Slow.scan)
-    assert 5 < len(runs) * row_s <= 5 + row_s and raised.value.is_final
+    runs.clear()
+    clocks = SimpleNamespace(monotonic=lambda: len(runs) * row_s + sum(pauses), thread_time=lambda: len(runs) * row_s)
+    with pytest.MonkeyPatch.context() as patch, giving_way(lambda: pauses.append(pause_s)):
+        patch.setattr(timed_read, "time", clocks)
+        with pytest.raises(NotReady, match="interrupted") as raised:
+            chain.call(Slow.scan)
+    assert len(runs) == rows and raised.value.is_final
 
 
 @contextmanager
@@ -240,7 +244,8 @@ async def test_a_node_commits_and_answers_other_names_during_a_long_query(monkey
     async def wait():
         answers.append(await node.query(encode_call(Slow.wait_for_end), timeout=PATIENCE_S, name="eve"))
 
-    monkeypatch.setattr(state, "QUERY_LIMIT_S", PATIENCE_S)
+    monkeypatch.setattr(timed_read, "QUERY_LIMIT_S", PATIENCE_S)
+    monkeypatch.setattr(state, "QUERY_LIFETIME_S", PATIENCE_S)
     answers = []
     async with Group(1).node(0, Slow()) as node, anyio.create_task_group() as tasks:
         tasks.start_soon(wait)

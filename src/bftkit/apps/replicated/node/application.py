@@ -78,7 +78,7 @@ class ClassApplication:
         state = self._state.committed
         if len(transaction.calls) > (quota := state.charter.limits.max_calls_per_block):
             raise TransactionRejected(f"it has {len(transaction.calls):,} calls, but max_calls_per_block is {quota:,}")
-        if refusal := self._state.privacy_refusal(transaction.calls, state):
+        if refusal := self._state.calls.privacy_refusal(transaction.calls, state):
             raise refusal
         self._state.require_runnable(transaction, self._now_ms())
         # Without a sender, a transaction that the mempool holds back does not hold up the key's later ones.
@@ -118,7 +118,7 @@ class ClassApplication:
             return None if _has_verdict(context.pending) else b""
         for data in context.transactions:
             share = state.share_of(transaction := decode(data))
-            if private := self._state.privacy_refusal(transaction.calls, state):
+            if private := self._state.calls.privacy_refusal(transaction.calls, state):
                 context.refuse(data, str(private))  # an upgrade has made the part private since the admission
             elif calls[share] + len(transaction.calls) <= state.charter.limits.max_calls_per_block:
                 calls[share] += len(transaction.calls)
@@ -177,7 +177,7 @@ class ClassApplication:
             raise TransactionRejected("the chain must take up the latest rules before it runs further calls")
         is_upgraded = _has_upgrade(pending)
         for transaction in map(decode, encoded):
-            if private := self._state.privacy_refusal(transaction.calls, state, is_upgraded=is_upgraded):
+            if private := self._state.calls.privacy_refusal(transaction.calls, state, is_upgraded=is_upgraded):
                 raise private
             calls[share := state.share_of(transaction)] += len(transaction.calls)
             if calls[share] > state.charter.limits.max_calls_per_block:

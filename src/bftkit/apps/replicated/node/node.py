@@ -29,13 +29,14 @@ from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.application import ClassApplication
 from bftkit.apps.replicated.node.audit import Note
 from bftkit.apps.replicated.node.backlog import REFUSAL_S, Backlog
+from bftkit.apps.replicated.node.block_calls import command_limit, not_a_signer
 from bftkit.apps.replicated.node.call_meter import CallMeter
 from bftkit.apps.replicated.node.events import EventBlock, EventFeed, TypedEvents
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import first_change, parse_skip
 from bftkit.apps.replicated.node.readers import Readers
 from bftkit.apps.replicated.node.sender import Chain, Sender
-from bftkit.apps.replicated.node.state import FirstState, Outcome, Restoring, State, command_limit, not_a_signer
+from bftkit.apps.replicated.node.state import FirstState, Outcome, Restoring, State
 from bftkit.apps.replicated.node.transaction import (
     LanePool,
     Transaction,
@@ -47,7 +48,7 @@ from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.apps.replicated.proofs.prover import Prover
 from bftkit.apps.replicated.proofs.requests import ProofRequest, TypedProofs
 from bftkit.apps.replicated.state.stream import Trees
-from bftkit.chain import Block, Mempool, ProposalContext, StateSync, Transport, Validator, ValidatorConfig
+from bftkit.chain import Block, Certificate, Mempool, ProposalContext, StateSync, Transport, Validator, ValidatorConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
     ApplicationError,
@@ -84,7 +85,10 @@ CONFIRMATION_S = 2.0
 
 
 class _Application(ClassApplication):
-    """Proposes and validates in the event loop, where the mempool knows which signatures it has verified."""
+    """Proposes and validates in the event loop, where the mempool knows which signatures it has verified.
+
+    It also commits there, which runs none of the class's code, if that needs neither the disk nor a wait for a reader.
+    """
 
     mempool: Mempool[Transaction]
     validator: Validator
@@ -101,6 +105,10 @@ class _Application(ClassApplication):
         except TransactionRejected:
             return False
         return True
+
+    async def commit(self, block: Block, certificate: Certificate, /) -> None:  # type: ignore[override]  # likewise
+        if not self._state.if_in_memory(commit := partial(super().commit, block, certificate)):
+            await _in_thread(commit)
 
 
 @dataclass
@@ -359,7 +367,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
 
         The node waits at `Validator.barrier`, which needs no block, and then runs the query on its own state. All
         queries together get half of the node's time. Blocks pass a long one, which keeps the state on which it has
-        begun. It is interrupted after 5 s of its own time.
+        begun. It is interrupted after 5 s of CPU time, or after a minute.
 
         Args:
             request: The result of `encode_call`.

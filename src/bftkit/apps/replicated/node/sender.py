@@ -116,8 +116,8 @@ class Sender:
         """The waiters whose calls are in no transaction, in the order of their arrival."""
         self._flights, self._has_news, self._is_closed = 0, anyio.Event(), False
         self._has_batch = anyio.Event()
-        self._alarm = anyio.CancelScope()
-        """Has the earliest deadline of the waiters. A timer for each would cost more than the rest of `order`."""
+        self._alarm: anyio.CancelScope | None = None
+        """Has the earliest deadline of the waiters. That is cheaper than a timer for each."""
         self._backlog = Backlog()
         self._calls_in_flight = 0
         self._answered = 0
@@ -139,7 +139,8 @@ class Sender:
                 ahead = len(self._queue) + self._calls_in_flight
                 with self._backlog.admitted(timeout, at_least=ahead):
                     self._waiters[waiter] = self._queue[waiter] = None
-                    self._alarm.deadline = min(self._alarm.deadline, waiter.deadline)
+                    if self._alarm is not None and waiter.deadline < self._alarm.deadline:
+                        self._alarm.deadline = waiter.deadline
                     self._notify()
                     await waiter.has_ended.wait()
         except NotAccepted:

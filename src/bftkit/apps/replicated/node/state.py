@@ -9,8 +9,7 @@ Besides the lanes, the library's tree has these rows, so the app hash covers the
 
 import copy
 import os
-import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -22,46 +21,51 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit.apps.replicated.execution.blocks import BlockHeader, after_block
-from bftkit.apps.replicated.execution.context import Caller, CommandContext
+from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.first_state import run_genesis
 from bftkit.apps.replicated.execution.hooks import AT_ONCE
-from bftkit.apps.replicated.execution.lanes import Call, Fate, Lanes, is_built_in
+from bftkit.apps.replicated.execution.lanes import Fate, Lanes, is_built_in
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, value_of
 from bftkit.apps.replicated.execution.rules import FIRST_RULES, LATEST_RULES, Rules, following, rules_numbered
-from bftkit.apps.replicated.execution.user_code import CommandRunner, failure_of
+from bftkit.apps.replicated.execution.user_code import CommandRunner
 from bftkit.apps.replicated.export.files import read_export, write_export
 from bftkit.apps.replicated.model.active_schema import Program
 from bftkit.apps.replicated.model.governance import Change, Charter, FailedUpgrade, Trial
 from bftkit.apps.replicated.model.machine import TypedMachine
-from bftkit.apps.replicated.model.procedures import name_in
 from bftkit.apps.replicated.model.schema import decode_schema
-from bftkit.apps.replicated.node.events import FIRST_BLOB, PAGE_BLOCKS, EventBlock, blobs_of, read_page, stored_among
+from bftkit.apps.replicated.node.block_calls import BlockCalls, Effects
+from bftkit.apps.replicated.node.events import (
+    FIRST_BLOB,
+    PAGE_BLOCKS,
+    EventBlock,
+    blobs_of,
+    read_page,
+    size_of,
+    stored_among,
+)
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import Skip, first_change
 from bftkit.apps.replicated.node.snapshots import SnapshotFile
-from bftkit.apps.replicated.node.timed_read import CHECK_LIMIT_S, QUERY_LIMIT_S, TimedRead
+from bftkit.apps.replicated.node.timed_read import QUERY_LIFETIME_S, TimedRead
 from bftkit.apps.replicated.node.transaction import Edition, Transaction, Verdict, command_room, directive_in
 from bftkit.apps.replicated.node.upgrades import rehearse
 from bftkit.apps.replicated.proofs.prover import Paths, read_paths
 from bftkit.apps.replicated.proofs.requests import ProofRequest
-from bftkit.apps.replicated.state.batching import BatchingDatabase
+from bftkit.apps.replicated.state.batching import ENTRY_BYTES, BatchingDatabase
 from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.apps.replicated.state.store import KEPT_SNAPSHOTS, StateStore, replace_state, stored_label
 from bftkit.apps.replicated.state.stream import Trees
 from bftkit.chain import Block, Database, Genesis, Storage
 from bftkit.core.ids import canonical
 from bftkit.errors import (
-    ApplicationError,
     BlockPruned,
     CallConflict,
-    CallExpired,
     ClientError,
     ConfigurationError,
     NotReady,
     OutcomeUnknown,
-    QuotaExceeded,
     Rejected,
     TransactionRejected,
 )
@@ -72,15 +76,10 @@ DATABASE_FILE: Final = "state.db"
 LOOKUP_BYTES: Final = 16 << 20
 """The length of the results after which a node looks up no further call of the same transaction."""
 
-SHORT_RESULT_BYTES: Final = 1_024
-"""The length up to which a result stays in memory until the next block is committed."""
-
-SLOW_BLOCK_S: Final = 0.5
-"""The time for one caller's commands in a block from which the caller is logged, in seconds."""
-
 Outcome = Result | ClientError | TransactionRejected | None
 """A call's certified result, or why it does not run, or None if a block may run it."""
 
+_CATALOGUE_BYTES = 4_096
 _RESTORING = "the node has no state until it has restored a snapshot"
 _ORIGIN, _HEADER, _RULES = b"origin", b"header", b"rules"
 
@@ -145,27 +144,6 @@ class Summary:
         return transaction.key.hex() if is_confirmation else ""
 
 
-@dataclass
-class Effects:
-    """What a block does besides changing rows."""
-
-    unapplied: list[int] = field(default_factory=list)
-    """The indices of the transactions with a call that a later block may run."""
-    change: Change | None = None
-    """The pending change, if it has taken effect."""
-    built_in: list[tuple[Caller, bytes]] = field(default_factory=list)
-    """The calls of built-in commands that have succeeded."""
-    results: dict[Transaction, list[Result]] = field(default_factory=dict)
-    """The results of each transaction whose calls have all run, unless one of them is long."""
-    events: EventBlock | None = None
-    is_snapshot: bool = False
-    """Whether the state after the block becomes a snapshot."""
-    retain_height: int = 0
-    """The first block that the node still needs, or 0 for all."""
-    pruned_events: list[int] = field(default_factory=list)
-    """The heights of the earlier blocks whose events are deleted."""
-
-
 class Restoring(NotReady):
     """The node has no certified state, because it waits for a snapshot or is restoring one."""
 
@@ -189,6 +167,7 @@ class State:
         self._machine, self._rows, self._governor = machine, machine.rows, machine.governor
         self._genesis, self._first, self._log, self._skip = genesis, first, log, skip
         self._runner = CommandRunner(machine, log.note)
+        self.calls: BlockCalls = BlockCalls(machine, self._runner, genesis, log)
         machine.join_chain(genesis.hash)
         machine.report_large_fields(log.note_large_field)
         self._database: BatchingDatabase | None = None
@@ -422,8 +401,9 @@ class State:
             if is_seen := has_work or bool(block.evidence) or is_set_back:
                 time_ms, seen_ms = block.time_ms, block.time_ms if is_set_back else max(block.time_ms, header.time_ms)
                 header = BlockHeader(header.height + 1, seen_ms, block.header.parent_hash, block.proposer.hex())
+                self._runner.skipped = self._skipped_in(block.height)
                 with following(parent.rules):
-                    self._run(block, header, transactions, effects)
+                    self.calls.run(parent, block, header, transactions, effects)
                 self._rows.put_library({_HEADER: canonical((header, time_ms))})
             elif isinstance(directive, Verdict):
                 self._carry_out(directive, block, effects)
@@ -454,77 +434,6 @@ class State:
             self._rows.put_library({_RULES: canonical(rules.number)})
         if rules.limits_refusals_after_restart:
             Lanes(self._rows, state.time_ms, state.charter.limits).allow_distant_expiries(block.time_ms)
-
-    def _run(self, block: Block, header: BlockHeader, transactions: Sequence[Transaction], effects: Effects) -> None:
-        parent, runner = self.committed, self._runner
-        version, limits, results = parent.program.version, parent.charter.limits, list[Result]()
-        runner.skipped = self._skipped_in(block.height)
-        lanes, seconds, running = Lanes(self._rows, parent.time_ms, limits), dict[Caller, float](), list[str]()
-
-        def calls() -> Iterator[tuple[Caller, bytes]]:
-            for index, transaction in enumerate(transactions):
-                share, short = parent.share_of(transaction), list[Result]()
-                is_applied = (
-                    share == transaction.account or not transaction.account
-                )  # a new key signs from the next block
-                for call in transaction.calls if is_applied else ():
-                    caller, started = transaction.caller_of(call), time.monotonic()
-                    fate = lanes.fate(share, caller, call, block.time_ms)
-                    if fate is not Fate.RUNS:
-                        is_applied &= fate in (Fate.USED, Fate.EXPIRED)
-                        continue
-                    lanes.count(share)
-                    running[:] = [name := name_in(call.command), str(caller)]
-                    self._log.note_call(block.height, *running)
-                    is_skipped = name in runner.skipped  # then not even its check runs
-                    if (transaction.account or not is_skipped) and self._refusal(transaction, call, header):
-                        is_applied = False
-                    elif is_skipped:
-                        lanes.record(share, caller, call, failure_of(rejection(ErrorCode.SKIPPED, name)))
-                    elif len(call.command) > (limit := command_limit(call.command, limits)):
-                        error = rejection(ErrorCode.COMMAND_TOO_LARGE, len(call.command), limit)
-                        lanes.record(share, caller, call, failure_of(error))
-                    else:
-                        yield caller, call.command
-                        lanes.record(share, caller, call, results[-1])
-                        if is_built_in(call.command) and isinstance(results[-1], bytes):
-                            effects.built_in.append((caller, call.command))
-                        if not isinstance(results[-1], bytes) or len(results[-1]) <= SHORT_RESULT_BYTES:
-                            short.append(results[-1])
-                        results[-1] = b""
-                    seconds[caller], running[:] = seconds.get(caller, 0) + time.monotonic() - started, []
-                effects.unapplied += [] if is_applied else [index]
-                if len(short) == len(transaction.calls):
-                    effects.results[transaction] = short
-
-        lanes.begin(block.time_ms)
-        try:
-            runner.run(header, version, limits, calls(), results, [each.validator for each in block.evidence])
-        except ApplicationError as error:
-            name, caller = running or (runner.emitted.hook, "the chain")
-            error.add_note(
-                f"Block {block.height} was running {name} for {caller}. If every node stops there and you cannot fix "
-                f'the class, start all nodes with skip=["{block.height}/{name}"].'
-            )
-            raise
-        if seconds and seconds[slowest := max(seconds, key=seconds.__getitem__)] >= SLOW_BLOCK_S:
-            self._log.note_trouble("slow", f"the calls of {str(slowest)!r} took {seconds[slowest]:.1f} s in one block")
-        if runner.emitted.events:
-            effects.events = EventBlock(block.height, header.time_ms, list(runner.emitted.events))
-
-    def _refusal(self, transaction: Transaction, call: Call, header: BlockHeader) -> str | None:
-        """Return why a key may not sign a call in the current state, if it may not."""
-        if transaction.account:
-            if self._governor.signs_for(transaction.key, transaction.account):
-                return None
-            return not_a_signer(transaction)
-        version, limits = self.committed.program.version, self.committed.charter.limits
-        if len(call.command) > command_limit(call.command, limits):
-            return "the command is longer than max_command_bytes"
-        failure = self._runner.check_open(
-            header, CommandContext(transaction.caller_of(call), version, limits), call.command
-        )
-        return None if failure is None else f"the call is refused: {failure}"
 
     # --- Changes and upgrades ----------------------------------------------------------------------------------------
 
@@ -624,9 +533,8 @@ class State:
             self._show(self.executed)
             # No sync is needed. After a crash, the validator executes the lost blocks again, which must not repeat
             # a note in the audit log.
-            database, before, after = self._require_open(), self.committed, self.executed
-            is_plain = after.trees != before.trees and after.revision == before.revision and not effects.built_in
-            database.is_holding = self.holds_commits and is_plain
+            database, after = self._require_open(), self.executed
+            database.is_holding = self._may_hold(effects)
             self._require_store().commit(
                 canonical(position := self.executed.position),
                 blobs_of(effects.events) if effects.events else {},
@@ -636,6 +544,30 @@ class State:
             database.is_holding, self.committed = False, after
             self.last_results = effects.results
         return effects
+
+    def _may_hold(self, effects: Effects) -> bool:
+        before, after = self.committed, self.executed
+        is_plain = after.trees != before.trees and after.revision == before.revision and not effects.built_in
+        return self.holds_commits and is_plain
+
+    def if_in_memory(self, commit: Callable[[], None]) -> bool:
+        """Call a function that commits, unless it would wait for the lock or the disk. Return whether it has run."""
+        if not self._rows.lock.acquire(blocking=False):
+            return False
+        try:
+            if is_in_memory := self._commits_in_memory(self._effects):
+                commit()
+            return is_in_memory
+        finally:
+            self._rows.lock.release()
+
+    def _commits_in_memory(self, effects: Effects) -> bool:
+        nodes, room = self._rows.nodes, self._require_open().room
+        if not self._may_hold(effects) or effects.is_snapshot or self.has_garbage or nodes.detached:
+            return False
+        size = sum(map(len, nodes.new.values())) + (size_of(effects.events) if effects.events else 0)
+        size += ENTRY_BYTES * (len(nodes.new) + len(nodes.replaced) + len(effects.pruned_events))
+        return 2 * size + _CATALOGUE_BYTES < room  # the store also writes lists of the replaced nodes
 
     def _show(self, state: Summary) -> None:
         self._rows.show(state.trees)
@@ -684,23 +616,11 @@ class State:
 
     # --- Reading -----------------------------------------------------------------------------------------------------
 
-    def privacy_refusal(
-        self, calls: Sequence[Call], state: Summary, *, is_upgraded: bool = False
-    ) -> TransactionRejected | None:
-        """Return why no block after a state or its upgrade may have these calls, if one is for a private part."""
-        program = self._machine.schema.programs.get(state.program.version + is_upgraded, state.program)
-        try:
-            for call in calls:
-                self._machine.require_published(call.command, program)
-        except Rejected as error:
-            return TransactionRejected(error.reason)
-        return None
-
     def require_runnable(self, transaction: Transaction, now_ms: int) -> None:
         """Raise TransactionRejected unless a block on the committed state would run one of the calls."""
         with self._rows.lock, _unwrapped():
             self._require_open()
-            for obstacle in self._obstacles(transaction, now_ms):
+            for obstacle in self.calls.obstacles(self.committed, transaction, now_ms):
                 if obstacle is None:
                     return
         raise TransactionRejected("its calls have been executed" if obstacle is Fate.USED else str(obstacle))
@@ -716,7 +636,7 @@ class State:
             self._require_open()
             state, outcomes, room = self.committed, list[Outcome](), LOOKUP_BYTES
             lanes = Lanes(self._rows, state.time_ms, state.charter.limits)
-            for call, obstacle in zip(transaction.calls, self._obstacles(transaction, now_ms), strict=True):
+            for call, obstacle in zip(transaction.calls, self.calls.obstacles(state, transaction, now_ms), strict=True):
                 if not isinstance(obstacle, Fate):
                     outcomes.append(obstacle)
                 elif room <= 0:
@@ -728,46 +648,6 @@ class State:
                     )
                     outcomes.append(row.result if row.is_of(call) else CallConflict(conflict))
             return outcomes
-
-    def _obstacles(
-        self, transaction: Transaction, now_ms: int
-    ) -> Iterator[Fate | ClientError | TransactionRejected | None]:
-        """Yield for each call why the next block would not run it, or None. With `Fate.USED`, its lane has a row."""
-        state, share = self.committed, self.committed.share_of(transaction)
-        lanes, earliest_ms = Lanes(self._rows, state.time_ms, state.charter.limits), state.time_ms
-        if state.position.genesis_hash != self._genesis.hash:  # a restart may have set the time back
-            earliest_ms = min(earliest_ms, self._genesis.time_ms)
-        for call in transaction.calls:
-            # Only a committed block proves that a call has expired, because a proposer may choose any later time than
-            # that block's. Until then the call is admitted, and so causes such a block.
-            caller, time_ms = transaction.caller_of(call), max(min(now_ms, call.expires_ms - 1), earliest_ms)
-            if (fate := lanes.fate(share, caller, call, time_ms)) is Fate.USED:
-                yield fate
-            elif fate is Fate.EXPIRED:
-                yield CallExpired("the call has expired, and this node has no result for it", call)
-            elif transaction.account not in ("", share):  # only now, because a call may have removed its own key
-                yield TransactionRejected(not_a_signer(transaction))
-            elif private := self.privacy_refusal([call], state):
-                yield private
-            elif fate is Fate.EARLY:
-                yield TransactionRejected("the call expires more than an hour ahead; compare the clocks")
-            elif not transaction.account and (refusal := self._current_refusal(transaction, call, now_ms)):
-                yield TransactionRejected(refusal)
-            elif fate is Fate.OVER_QUOTA:
-                text = f"{str(caller)!r} has used up its part of max_lane_bytes until the next full hour"
-                self._log.note_trouble("quota", text)
-                yield QuotaExceeded(text, call)
-            else:
-                yield None
-
-    def _current_refusal(self, transaction: Transaction, call: Call, now_ms: int) -> str | None:
-        header = self.committed.header
-        refusal = partial(self._refusal, transaction, call, replace(header, time_ms=max(now_ms, header.time_ms)))
-        try:
-            with following(self.committed.rules):
-                return TimedRead(self._machine.timers.state, CHECK_LIMIT_S).run(refusal)
-        except (ApplicationError, NotReady) as error:
-            return str(error)
 
     def query(self, request: bytes) -> bytes:
         """Run a query on the committed state. Among `Readers`, a long one lets blocks pass.
@@ -782,7 +662,7 @@ class State:
             self._require_open()
             self._machine.schema.program()  # a block must not find the program half selected
             header, limits = self.committed.header, self.committed.charter.limits
-            read = TimedRead(self._machine.timers.state, QUERY_LIMIT_S, self._store)
+            read = TimedRead(self._machine.timers.state, QUERY_LIFETIME_S, self._store)
             with after_block(header, limits), following(self.committed.rules):
                 answer = value_of(read.run(partial(self._runner.query, request, header.height)))
         if len(answer) > limits.max_answer_bytes and not is_built_in(request):
@@ -853,16 +733,6 @@ class State:
 def stored_height(database: Database) -> int:
     """Return the height of the state in a database that has one."""
     return msgspec.msgpack.decode(stored_label(database), type=_Position).height
-
-
-def not_a_signer(transaction: Transaction) -> str:
-    """Return the reason for refusing a transaction whose account lacks its key."""
-    return f"the key {transaction.key.hex()} does not sign for the account {transaction.account!r}"
-
-
-def command_limit(call: bytes, limits: Limits) -> int:
-    """Return the maximum length of a command or query. A low limit does not keep governance from raising it again."""
-    return max(limits.max_command_bytes, Limits().max_command_bytes if is_built_in(call) else 0)
 
 
 @contextmanager

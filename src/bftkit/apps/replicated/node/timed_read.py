@@ -17,7 +17,10 @@ from bftkit.apps.replicated.state.tree import Tree
 from bftkit.errors import ApplicationError, NotReady
 
 QUERY_LIMIT_S: Final = 5.0
-"""How long a query may run, without its pauses, in seconds."""
+"""How much CPU time a query may take, in seconds. Its pauses, the disk and other threads do not count."""
+
+QUERY_LIFETIME_S: Final = 60.0
+"""How long a query may keep its thread and its state in any case, in seconds."""
 
 CHECK_LIMIT_S: Final = 0.3
 """How long the checks of a call may run before a mempool admits it, in seconds. They do not pause."""
@@ -37,7 +40,8 @@ class TimedRead:
 
     Args:
         objects: The class's view of the rows, which show the committed state.
-        limit_s: The time after which the read is interrupted, at its next access to a row.
+        limit_s: The time after which the read is interrupted, at its next access to a row, if its CPU time has not
+            reached `QUERY_LIMIT_S` before.
         store: The store of the rows, if the read may give way to blocks.
     """
 
@@ -46,8 +50,8 @@ class TimedRead:
         self._give_way = give_way.get() if store else None
         self._began_at = time.monotonic()
         """When the current slice has begun."""
-        self._used_s = 0.0
-        """The length of the earlier slices."""
+        self._start = self._began_at, time.thread_time()
+        self._is_late = False
         self._why = ""
         """Why the read was interrupted."""
         self._pin: ExitStack | None = None
@@ -73,13 +77,13 @@ class TimedRead:
             if self._pin is not None:
                 self._objects.rows.application = self._current
                 self._pin.close()
-        raise NotReady(f"the node has interrupted the class {self._why}", is_final=self._used_s > self._limit_s)
+        raise NotReady(f"the node has interrupted the class {self._why}", is_final=self._is_late)
 
     def _on_access(self, _key: bytes, _size: int) -> None:
-        if not self._why and (slice_s := time.monotonic() - self._began_at) > SLICE_S:
-            self._used_s += slice_s
-            if self._used_s > self._limit_s:
-                self._why = f"after {self._used_s:.1f} s"
+        if not self._why and time.monotonic() - self._began_at > SLICE_S:
+            wall_s, cpu_s = time.monotonic() - self._start[0], time.thread_time() - self._start[1]
+            if wall_s > self._limit_s or cpu_s > QUERY_LIMIT_S:
+                self._why, self._is_late = f"after {wall_s:.1f} s, with {cpu_s:.1f} s of CPU time", True
             elif self._store is not None and self._give_way is not None:
                 self._pause(self._store, self._give_way)
             self._began_at = time.monotonic()
