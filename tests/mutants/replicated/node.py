@@ -54,7 +54,7 @@ _RULES = [
     ("the next version's parts are private too", "model.machine:_private_from", "other.version > active.version",
      "False", publishing.test_a_private_call_cannot_follow_the_block_that_upgrades_to_its_version),
     ("a proposer keeps the quotas", _APPLICATION + "propose", "calls[share] + len(", "len(", _QUOTAS),
-    ("a false account uses the quota of strangers", "node.state:Summary.share_of", "if transaction.key in",
+    ("a false account uses the quota of strangers", "node.summary:Summary.share_of", "if transaction.key in",
      "if True or transaction.key in", _QUOTAS),
     ("a busy account goes last", _APPLICATION + "admit", "priority=-", "priority=0 * ",
      app.test_an_account_that_fills_blocks_gets_a_lower_priority_for_a_while),

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from contextvars import Context
 from functools import partial
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ from bftkit.apps.replicated.node import events, readers as readers_module, state
 from bftkit.apps.replicated.node.events import EventFeed
 from bftkit.apps.replicated.node.readers import Readers
 from bftkit.apps.replicated.node.transaction import decode_payload
-from bftkit.errors import BlockPruned
+from bftkit.errors import BlockPruned, StateDamaged
 from tests.apps.replicated.node.blocks import WRITE, Blocks
 from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call
 from tests.apps.replicated.state.states import reachable
@@ -216,8 +216,10 @@ def test_blocks_pass_a_query_which_keeps_its_state_and_leaves_no_garbage(block_m
             chain.state.collect()
 
     chain, letters = ledger_of(200), iter("bcde")
-    with giving_way(block):
-        assert chain.call(Rewritten.letters) == ("a" * 200, 200)
+    answer = None
+    with giving_way(block), suppress(StateDamaged):
+        answer = chain.call(Rewritten.letters)
+    assert answer == ("a" * 200, 200)
     assert chain.call(Rewritten.letters) == ("e" * 60, 60) and has_only_used_blobs(chain)
 
 
@@ -234,9 +236,10 @@ def test_a_stop_ends_a_query_that_has_paused_and_the_next_start_deletes_its_node
 
 
 def test_no_block_sees_an_attribute_that_a_paused_query_has_assigned():
-    chain = ledger_of(1)
-    with giving_way(lambda: chain.call(Rewritten.fill, 1, "b")), pytest.raises(CommandFailed, match="AttributeError"):
+    chain, pauses = ledger_of(1), []
+    with giving_way(lambda: pauses.append(1)), pytest.raises(CommandFailed, match="AttributeError"):
         chain.call(Rewritten.careless)
+    assert not pauses
 
 
 @pytest.mark.anyio

@@ -4,6 +4,7 @@ Start with `application.py`, which proposes, validates, executes and commits blo
 
 * `transaction.py`: the signed calls of one key.
 * `state.py`: the class with its database; its first state, its blocks and its queries.
+* `summary.py`: what any thread may know of a state.
 * `block_calls.py`: which calls a block runs, and why the next one would not.
 * `founding.py`: the first accounts, and the calls that the operators skip.
 * `sender.py`: signs this node's calls, and gives each call its result.

@@ -7,7 +7,7 @@ import msgspec
 
 from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.model.governance import Change, approval_in, changes_keys
-lazy from bftkit.apps.replicated.node.state import Summary
+from bftkit.apps.replicated.node.summary import Summary
 
 MAX_CHARACTERS = 1_500
 """Length from which a change is cut in a sentence. The block has all of it."""

@@ -23,6 +23,7 @@ from bftkit.apps.replicated.node.events import (
     EventBlock,
 )
 from bftkit.apps.replicated.node.failure_log import FailureLog
+from bftkit.apps.replicated.node.summary import Summary
 from bftkit.apps.replicated.node.timed_read import CHECK_LIMIT_S, TimedRead
 from bftkit.apps.replicated.node.transaction import Transaction
 from bftkit.chain import Block, Genesis
@@ -35,7 +36,6 @@ from bftkit.errors import (
     Rejected,
     TransactionRejected,
 )
-lazy from bftkit.apps.replicated.node.state import Summary
 
 SHORT_RESULT_BYTES: Final = 1_024
 """The length up to which a result stays in memory until the next block is committed."""

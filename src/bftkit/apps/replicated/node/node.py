@@ -570,10 +570,6 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             if self._state.has_garbage:  # the nodes that were spared for a long query
                 self._announce_duties()
 
-    def _announce_duties(self) -> None:
-        self._has_duties.set()
-        self._has_duties = anyio.Event()
-
     # --- Lifetime ----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
@@ -654,6 +650,10 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                 height = max(height, self.validator.status().height)
             seen = state
             await self.validator.wait_for_height(height + 1)
+
+    def _announce_duties(self) -> None:
+        self._has_duties.set()
+        self._has_duties = anyio.Event()
 
     async def _stored_events(self, after: int) -> list[EventBlock]:
         return await _once_restored(partial(self._readers.run, "\0events", partial(self._state.events, after)))

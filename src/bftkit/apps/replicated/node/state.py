@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -31,7 +31,6 @@ from bftkit.apps.replicated.execution.results import Result, value_of
 from bftkit.apps.replicated.execution.rules import FIRST_RULES, LATEST_RULES, Rules, following, rules_numbered
 from bftkit.apps.replicated.execution.user_code import CommandRunner
 from bftkit.apps.replicated.export.files import read_export, write_export
-from bftkit.apps.replicated.model.active_schema import Program
 from bftkit.apps.replicated.model.governance import Change, Charter, FailedUpgrade, Trial
 from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.apps.replicated.model.schema import decode_schema
@@ -48,6 +47,7 @@ from bftkit.apps.replicated.node.events import (
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import Skip, first_change
 from bftkit.apps.replicated.node.snapshots import SnapshotFile
+from bftkit.apps.replicated.node.summary import Position, Summary as Summary  # noqa: PLC0414 - `State` has two
 from bftkit.apps.replicated.node.timed_read import QUERY_LIFETIME_S, TimedRead
 from bftkit.apps.replicated.node.transaction import Edition, Transaction, Verdict, command_room, directive_in
 from bftkit.apps.replicated.node.upgrades import rehearse
@@ -93,57 +93,6 @@ class FirstState:
     export: str | os.PathLike[str] | None = None
 
 
-class _Position(msgspec.Struct, frozen=True, array_like=True):
-    """The last block that a database contains. The first state has the hash of the genesis as its block's."""
-
-    genesis_hash: bytes
-    height: int
-    block_hash: bytes
-    events_after: int
-    """The database has the events of all blocks above this height."""
-    pruned_to: int
-    """It has no events up to this height."""
-    time_ms: int = 0
-    """The block's time, or 0 if no block has been executed since the first state or a snapshot."""
-
-
-@dataclass(frozen=True)
-class Summary:
-    """The state after one block of the chain, without the rows of the class. Any thread may read it."""
-
-    position: _Position
-    trees: Trees
-    header: BlockHeader
-    """The last block that the class has seen."""
-    time_ms: int
-    """That block's time in the chain. The class sees a later one if its state was imported with a later one."""
-    due_ms: int | None
-    """The Unix time in milliseconds at which a timer or a verdict needs the next block, or None."""
-    program: Program
-    rules: Rules
-    revision: bytes | None
-    charter: Charter
-    accounts: Mapping[str, list[bytes]]
-    verdict: Verdict | None = None
-    """This node's own verdict on the upgrade that is on trial. No app hash covers it."""
-
-    @cached_property
-    def app_hash(self) -> bytes:
-        """The hash of all rows."""
-        return self.trees.app_hash
-
-    def is_due(self, time_ms: int) -> bool:
-        """Return whether a next block with this time would run a timer, or is needed for a verdict."""
-        return self.due_ms is not None and self.due_ms <= max(time_ms, self.header.time_ms)
-
-    def share_of(self, transaction: Transaction) -> str:
-        """Return whose quotas a transaction uses: its account's, its validator's, or "" for those of all other keys."""
-        if transaction.account:
-            return transaction.account if transaction.key in self.accounts.get(transaction.account, ()) else ""
-        is_confirmation = is_built_in(transaction.calls[0].command) and transaction.key in self.charter.confirmers()
-        return transaction.key.hex() if is_confirmation else ""
-
-
 class Restoring(NotReady):
     """The node has no certified state, because it waits for a snapshot or is restoring one."""
 
@@ -179,14 +128,14 @@ class State:
         self._store: StateStore | None = None
         self.is_restoring: bool = True
         """Whether neither `open` nor `adopt` has succeeded since the start, or since the last call of `restore`."""
-        self._restored: _Position | None = None
+        self._restored: Position | None = None
         """What `restore` has written to the database, until `adopt` loads it."""
         self.first_state_error: ConfigurationError | None = None
         """Why the latest rules refuse the first state. Only a chain that has begun under earlier ones can use it."""
         self.skipped_to: int = 0
         """The height of the last snapshot that this object has adopted."""
         before = genesis.initial_height - 1
-        self._start = _Position(genesis.hash, before, genesis.hash, before, before)
+        self._start = Position(genesis.hash, before, genesis.hash, before, before)
         charter, program = self._under_genesis(Charter(limits=first.limits)), machine.schema.selected
         self.executed = self.committed = Summary(
             self._start, Trees(), BlockHeader(), 0, None, program, LATEST_RULES, None, charter, {}
@@ -203,7 +152,7 @@ class State:
         """
         with self._rows.lock, _unwrapped():
             label = stored_label(database := self._opened(storage))
-            position = msgspec.msgpack.decode(label, type=_Position) if label else None
+            position = msgspec.msgpack.decode(label, type=Position) if label else None
             # Until a block has confirmed the first state, it is made again, so that an operator can correct it.
             if position is None or position.block_hash == position.genesis_hash:
                 self._create_first(database)
@@ -275,7 +224,7 @@ class State:
             trial=None,
         )
 
-    def _load(self, database: Database, position: _Position) -> None:
+    def _load(self, database: Database, position: Position) -> None:
         # The genesis of a restarted chain names the last block of the halted one.
         if position.genesis_hash != self._genesis.hash and position.block_hash != self._genesis.parent_hash:
             raise ConfigurationError(
@@ -288,9 +237,7 @@ class State:
         header, time_ms = msgspec.msgpack.decode(get(_HEADER) or b"", type=tuple[BlockHeader, int])
         self.executed = self.committed = self._with_verdict(self._summary(position, header, time_ms))
 
-    def _summary(
-        self, position: _Position, header: BlockHeader, time_ms: int, parent: Summary | None = None
-    ) -> Summary:
+    def _summary(self, position: Position, header: BlockHeader, time_ms: int, parent: Summary | None = None) -> Summary:
         program, revision = self._machine.schema.program(), self._governor.revision
         charter, accounts = (
             (parent.charter, parent.accounts) if parent and parent.revision == revision else self._governor.read()
@@ -318,7 +265,7 @@ class State:
             return None
         store = self._store = self._store or StateStore(self._rows, database)  # a node may sync instead of opening it
         states = {each.height: each.trees for each in store.snapshots}
-        states[msgspec.msgpack.decode(label, type=_Position).height] = store.trees
+        states[msgspec.msgpack.decode(label, type=Position).height] = store.trees
         if (height := max((each for each in states if each <= highest), default=None)) is None:
             return None
 
@@ -340,7 +287,7 @@ class State:
             self._rows.clear()
             self._rows.failure = Restoring(_RESTORING)  # for a program that reads the fields of its instance
             database = self._opened(storage)
-        position = _Position(self._genesis.hash, height, b"", height, height)
+        position = Position(self._genesis.hash, height, b"", height, height)
         trees = replace_state(database, iter(partial(file.read, 1 << 18), b""), canonical(position), height)
         database.sync()
         self._restored = position
@@ -360,7 +307,7 @@ class State:
                 self._load(self._database, position)
                 self.is_restoring, self._restored = False, None
 
-    def _after(self, block: Block, keep_from: int, effects: Effects) -> _Position:
+    def _after(self, block: Block, keep_from: int, effects: Effects) -> Position:
         """Decide whether a block ends with a snapshot, and what is pruned with it. Return the position after it."""
         parent, last = self.committed, self.committed.position
         interval, snapshots = parent.charter.limits.snapshot_interval_ms, self._require_store().snapshots
@@ -372,7 +319,7 @@ class State:
         pruned_to = max(last.pruned_to, min(effects.retain_height - 1, last.pruned_to + PAGE_BLOCKS))
         effects.pruned_events = stored_among(self._require_open(), range(last.pruned_to + 1, pruned_to + 1))
         events_after = max(effects.pruned_events, default=last.events_after)
-        return _Position(self._genesis.hash, block.height, block.hash, events_after, pruned_to, block.time_ms)
+        return Position(self._genesis.hash, block.height, block.hash, events_after, pruned_to, block.time_ms)
 
     # --- Blocks ------------------------------------------------------------------------------------------------------
 
@@ -732,7 +679,7 @@ class State:
 
 def stored_height(database: Database) -> int:
     """Return the height of the state in a database that has one."""
-    return msgspec.msgpack.decode(stored_label(database), type=_Position).height
+    return msgspec.msgpack.decode(stored_label(database), type=Position).height
 
 
 @contextmanager
