@@ -203,7 +203,7 @@ _RULES = [
      sender.test_a_transaction_has_at_most_the_quota_of_its_account),
     ("a sync includes the held commits", "state.batching:BatchingDatabase.sync", "self.write()", "pass",
      batching.test_readers_see_every_commit_and_a_crash_leaves_a_whole_one),
-    ("a note for the audit log is not repeated", _STATE + "_may_hold", " and is_plain", "",
+    ("a note for the audit log is not repeated", _STATE + "commit", " and is_plain", "",
      disk.test_a_block_for_the_audit_log_is_written_at_once),
     ("a skipped call does not run", _CALLS + "run", "elif is_skipped:", "elif False:", _SKIP, "write", ["a"], 2),
     ("a skip ends with its last block", _STATE + "_skipped_in", " <= each.last", "", _SKIP, "write", ["a"], 2),

@@ -1,7 +1,6 @@
 """A node returns the space of deleted rows, and starts from another node's blocks and state."""
 
 import shutil
-import threading
 
 import pytest
 
@@ -63,23 +62,6 @@ async def test_a_killed_node_executes_the_blocks_again_that_it_had_not_written(t
         node._state._database._held = {}  # what a kill does
     async with group.node() as node:
         assert await call(node, Diary.write, "d") == 4
-
-
-async def test_the_event_loop_commits_short_blocks_but_never_uses_the_database(monkeypatch):
-    def watch(owner, name, threads):
-        original = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *given: threads.append(threading.get_ident()) or original(*given))
-
-    monkeypatch.setattr("bftkit.apps.replicated.node.node.WRITE_DELAY_S", 1e6)
-    committers, users = [], []
-    async with Group(1).node(application=Archive()) as node:
-        await call(node, Archive.clear)
-        watch(node._state, "commit", committers)
-        for name in ("blob", "commit", "next_number", "sync"):
-            watch(node._state._database._database, name, users)
-        for step in [(Archive.clear,)] * 3 + [(Archive.fill, 0), (Archive.fill, 300)] + [(Archive.clear,)] * 3:
-            await call(node, *step)
-        assert threading.get_ident() in committers and users and threading.get_ident() not in users
 
 
 async def test_an_idle_node_writes_its_last_block():

@@ -98,15 +98,14 @@ def read_page(database: Database, after: int) -> list[EventBlock]:
     page, room, number = list[EventBlock](), PAGE_BYTES, FIRST_BLOB + after
     while room > 0 and len(page) < PAGE_BLOCKS and (found := database.next_number(number + 1)) is not None:
         page.append(unsealed(database, number := found, EventBlock))
-        room -= size_of(page[-1])
+        room -= _size_of(page[-1])
     return page
 
 
 _height_of = attrgetter("height")
 
 
-def size_of(block: EventBlock) -> int:
-    """Return about how many bytes the events of a block take."""
+def _size_of(block: EventBlock) -> int:
     return sum(256 + len(each.data) + len(each.shape) for each in block.events)
 
 
@@ -130,9 +129,9 @@ class EventFeed:
         """Announce the events of a committed block."""
         while self._recent and (self._bytes > RECENT_BYTES or len(self._recent) >= RECENT_BLOCKS):
             self._floor = (oldest := self._recent.popleft()).height
-            self._bytes -= size_of(oldest)
+            self._bytes -= _size_of(oldest)
         self._recent.append(block)
-        self._bytes += size_of(block)
+        self._bytes += _size_of(block)
         self._notify()
 
     def skip_to(self, height: int) -> None:

@@ -48,7 +48,7 @@ from bftkit.apps.replicated.proofs.proof import Proof
 from bftkit.apps.replicated.proofs.prover import Prover
 from bftkit.apps.replicated.proofs.requests import ProofRequest, TypedProofs
 from bftkit.apps.replicated.state.stream import Trees
-from bftkit.chain import Block, Certificate, Mempool, ProposalContext, StateSync, Transport, Validator, ValidatorConfig
+from bftkit.chain import Block, Mempool, ProposalContext, StateSync, Transport, Validator, ValidatorConfig
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
     ApplicationError,
@@ -85,10 +85,7 @@ CONFIRMATION_S = 2.0
 
 
 class _Application(ClassApplication):
-    """Proposes and validates in the event loop, where the mempool knows which signatures it has verified.
-
-    It also commits there, which runs none of the class's code, if that needs neither the disk nor a wait for a reader.
-    """
+    """Proposes and validates in the event loop, where the mempool knows which signatures it has verified."""
 
     mempool: Mempool[Transaction]
     validator: Validator
@@ -105,10 +102,6 @@ class _Application(ClassApplication):
         except TransactionRejected:
             return False
         return True
-
-    async def commit(self, block: Block, certificate: Certificate, /) -> None:  # type: ignore[override]  # likewise
-        if not self._state.if_in_memory(commit := partial(super().commit, block, certificate)):
-            await _in_thread(commit)
 
 
 @dataclass

@@ -9,7 +9,7 @@ Besides the lanes, the library's tree has these rows, so the app hash covers the
 
 import copy
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -41,7 +41,6 @@ from bftkit.apps.replicated.node.events import (
     EventBlock,
     blobs_of,
     read_page,
-    size_of,
     stored_among,
 )
 from bftkit.apps.replicated.node.failure_log import FailureLog
@@ -53,7 +52,7 @@ from bftkit.apps.replicated.node.transaction import Edition, Transaction, Verdic
 from bftkit.apps.replicated.node.upgrades import rehearse
 from bftkit.apps.replicated.proofs.prover import Paths, read_paths
 from bftkit.apps.replicated.proofs.requests import ProofRequest
-from bftkit.apps.replicated.state.batching import ENTRY_BYTES, BatchingDatabase
+from bftkit.apps.replicated.state.batching import BatchingDatabase
 from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.apps.replicated.state.store import KEPT_SNAPSHOTS, StateStore, replace_state, stored_label
 from bftkit.apps.replicated.state.stream import Trees
@@ -79,7 +78,6 @@ LOOKUP_BYTES: Final = 16 << 20
 Outcome = Result | ClientError | TransactionRejected | None
 """A call's certified result, or why it does not run, or None if a block may run it."""
 
-_CATALOGUE_BYTES = 4_096
 _RESTORING = "the node has no state until it has restored a snapshot"
 _ORIGIN, _HEADER, _RULES = b"origin", b"header", b"rules"
 
@@ -480,8 +478,9 @@ class State:
             self._show(self.executed)
             # No sync is needed. After a crash, the validator executes the lost blocks again, which must not repeat
             # a note in the audit log.
-            database, after = self._require_open(), self.executed
-            database.is_holding = self._may_hold(effects)
+            database, before, after = self._require_open(), self.committed, self.executed
+            is_plain = after.trees != before.trees and after.revision == before.revision and not effects.built_in
+            database.is_holding = self.holds_commits and is_plain
             self._require_store().commit(
                 canonical(position := self.executed.position),
                 blobs_of(effects.events) if effects.events else {},
@@ -491,30 +490,6 @@ class State:
             database.is_holding, self.committed = False, after
             self.last_results = effects.results
         return effects
-
-    def _may_hold(self, effects: Effects) -> bool:
-        before, after = self.committed, self.executed
-        is_plain = after.trees != before.trees and after.revision == before.revision and not effects.built_in
-        return self.holds_commits and is_plain
-
-    def if_in_memory(self, commit: Callable[[], None]) -> bool:
-        """Call a function that commits, unless it would wait for the lock or the disk. Return whether it has run."""
-        if not self._rows.lock.acquire(blocking=False):
-            return False
-        try:
-            if is_in_memory := self._commits_in_memory(self._effects):
-                commit()
-            return is_in_memory
-        finally:
-            self._rows.lock.release()
-
-    def _commits_in_memory(self, effects: Effects) -> bool:
-        nodes, room = self._rows.nodes, self._require_open().room
-        if not self._may_hold(effects) or effects.is_snapshot or self.has_garbage or nodes.detached:
-            return False
-        size = sum(map(len, nodes.new.values())) + (size_of(effects.events) if effects.events else 0)
-        size += ENTRY_BYTES * (len(nodes.new) + len(nodes.replaced) + len(effects.pruned_events))
-        return 2 * size + _CATALOGUE_BYTES < room  # the store also writes lists of the replaced nodes
 
     def _show(self, state: Summary) -> None:
         self._rows.show(state.trees)

@@ -31,11 +31,6 @@ class BatchingDatabase:
         """Whether a commit is only in memory."""
         return bool(self._held)
 
-    @property
-    def room(self) -> int:
-        """The size of the further commits that can be held."""
-        return MAX_HELD_BYTES - self._held_bytes
-
     def blob(self, number: int) -> bytes | None:
         """Return the blob with the given number, or None if it does not exist."""
         return held[number] if number in (held := self._held) else self._database.blob(number)
