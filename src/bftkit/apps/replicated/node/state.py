@@ -9,11 +9,10 @@ Besides the lanes, the library's tree has these rows, so the app hash covers the
 
 import copy
 import os
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -22,25 +21,33 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit.apps.replicated.execution.blocks import BlockHeader, after_block
-from bftkit.apps.replicated.execution.context import Caller, CommandContext
+from bftkit.apps.replicated.execution.context import Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.first_state import run_genesis
 from bftkit.apps.replicated.execution.hooks import AT_ONCE
-from bftkit.apps.replicated.execution.lanes import Call, Fate, Lanes, is_built_in
+from bftkit.apps.replicated.execution.lanes import Fate, Lanes, is_built_in
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.execution.results import Result, value_of
 from bftkit.apps.replicated.execution.rules import FIRST_RULES, LATEST_RULES, Rules, following, rules_numbered
-from bftkit.apps.replicated.execution.user_code import CommandRunner, failure_of
+from bftkit.apps.replicated.execution.user_code import CommandRunner
 from bftkit.apps.replicated.export.files import read_export, write_export
-from bftkit.apps.replicated.model.active_schema import Program
 from bftkit.apps.replicated.model.governance import Change, Charter, FailedUpgrade, Trial
 from bftkit.apps.replicated.model.machine import TypedMachine
-from bftkit.apps.replicated.model.procedures import name_in
 from bftkit.apps.replicated.model.schema import decode_schema
-from bftkit.apps.replicated.node.events import FIRST_BLOB, PAGE_BLOCKS, EventBlock, blobs_of, read_page, stored_among
+from bftkit.apps.replicated.node.block_calls import BlockCalls, Effects
+from bftkit.apps.replicated.node.events import (
+    FIRST_BLOB,
+    PAGE_BLOCKS,
+    EventBlock,
+    blobs_of,
+    read_page,
+    stored_among,
+)
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import Skip, first_change
 from bftkit.apps.replicated.node.snapshots import SnapshotFile
+from bftkit.apps.replicated.node.summary import Position, Summary as Summary  # noqa: PLC0414 - `State` has two
+from bftkit.apps.replicated.node.timed_read import QUERY_LIFETIME_S, TimedRead
 from bftkit.apps.replicated.node.transaction import Edition, Transaction, Verdict, command_room, directive_in
 from bftkit.apps.replicated.node.upgrades import rehearse
 from bftkit.apps.replicated.proofs.prover import Paths, read_paths
@@ -52,15 +59,12 @@ from bftkit.apps.replicated.state.stream import Trees
 from bftkit.chain import Block, Database, Genesis, Storage
 from bftkit.core.ids import canonical
 from bftkit.errors import (
-    ApplicationError,
     BlockPruned,
     CallConflict,
-    CallExpired,
     ClientError,
     ConfigurationError,
     NotReady,
     OutcomeUnknown,
-    QuotaExceeded,
     Rejected,
     TransactionRejected,
 )
@@ -68,18 +72,8 @@ from bftkit.errors import (
 DATABASE_FILE: Final = "state.db"
 """The name of the database in the data directory."""
 
-QUERY_LIMIT_S: Final = 5.0
-BLOCKING_LIMIT_S: Final = 0.3
-"""How long a query may run, in seconds, and how long if the validator is waiting for it. A check gets the second."""
-
 LOOKUP_BYTES: Final = 16 << 20
 """The length of the results after which a node looks up no further call of the same transaction."""
-
-SHORT_RESULT_BYTES: Final = 1_024
-"""The length up to which a result stays in memory until the next block is committed."""
-
-SLOW_BLOCK_S: Final = 0.5
-"""The time for one caller's commands in a block from which the caller is logged, in seconds."""
 
 Outcome = Result | ClientError | TransactionRejected | None
 """A call's certified result, or why it does not run, or None if a block may run it."""
@@ -97,84 +91,8 @@ class FirstState:
     export: str | os.PathLike[str] | None = None
 
 
-class _Position(msgspec.Struct, frozen=True, array_like=True):
-    """The last block that a database contains. The first state has the hash of the genesis as its block's."""
-
-    genesis_hash: bytes
-    height: int
-    block_hash: bytes
-    events_after: int
-    """The database has the events of all blocks above this height."""
-    pruned_to: int
-    """It has no events up to this height."""
-    time_ms: int = 0
-    """The block's time, or 0 if no block has been executed since the first state or a snapshot."""
-
-
-@dataclass(frozen=True)
-class Summary:
-    """The state after one block of the chain, without the rows of the class. Any thread may read it."""
-
-    position: _Position
-    trees: Trees
-    header: BlockHeader
-    """The last block that the class has seen."""
-    time_ms: int
-    """That block's time in the chain. The class sees a later one if its state was imported with a later one."""
-    due_ms: int | None
-    """The Unix time in milliseconds at which a timer or a verdict needs the next block, or None."""
-    program: Program
-    rules: Rules
-    revision: bytes | None
-    charter: Charter
-    accounts: Mapping[str, list[bytes]]
-    verdict: Verdict | None = None
-    """This node's own verdict on the upgrade that is on trial. No app hash covers it."""
-
-    @cached_property
-    def app_hash(self) -> bytes:
-        """The hash of all rows."""
-        return self.trees.app_hash
-
-    def is_due(self, time_ms: int) -> bool:
-        """Return whether a next block with this time would run a timer, or is needed for a verdict."""
-        return self.due_ms is not None and self.due_ms <= max(time_ms, self.header.time_ms)
-
-    def share_of(self, transaction: Transaction) -> str:
-        """Return whose quotas a transaction uses: its account's, its validator's, or "" for those of all other keys."""
-        if transaction.account:
-            return transaction.account if transaction.key in self.accounts.get(transaction.account, ()) else ""
-        is_confirmation = is_built_in(transaction.calls[0].command) and transaction.key in self.charter.confirmers()
-        return transaction.key.hex() if is_confirmation else ""
-
-
-@dataclass
-class Effects:
-    """What a block does besides changing rows."""
-
-    unapplied: list[int] = field(default_factory=list)
-    """The indices of the transactions with a call that a later block may run."""
-    change: Change | None = None
-    """The pending change, if it has taken effect."""
-    built_in: list[tuple[Caller, bytes]] = field(default_factory=list)
-    """The calls of built-in commands that have succeeded."""
-    results: dict[Transaction, list[Result]] = field(default_factory=dict)
-    """The results of each transaction whose calls have all run, unless one of them is long."""
-    events: EventBlock | None = None
-    is_snapshot: bool = False
-    """Whether the state after the block becomes a snapshot."""
-    retain_height: int = 0
-    """The first block that the node still needs, or 0 for all."""
-    pruned_events: list[int] = field(default_factory=list)
-    """The heights of the earlier blocks whose events are deleted."""
-
-
 class Restoring(NotReady):
     """The node has no certified state, because it waits for a snapshot or is restoring one."""
-
-
-class _Interrupted(BaseException):
-    """Ends a query or a check that has exceeded its time. `except Exception` in the class does not catch it."""
 
 
 class State:
@@ -196,6 +114,7 @@ class State:
         self._machine, self._rows, self._governor = machine, machine.rows, machine.governor
         self._genesis, self._first, self._log, self._skip = genesis, first, log, skip
         self._runner = CommandRunner(machine, log.note)
+        self.calls: BlockCalls = BlockCalls(machine, self._runner, genesis, log)
         machine.join_chain(genesis.hash)
         machine.report_large_fields(log.note_large_field)
         self._database: BatchingDatabase | None = None
@@ -204,19 +123,17 @@ class State:
         self._effects = Effects()
         self.last_results: Mapping[Transaction, list[Result]] = {}
         """The `Effects.results` of the last committed block. Any thread may read them without the lock."""
-        self._is_wanted = False
-        """Whether the validator is waiting for the lock of the rows."""
         self._store: StateStore | None = None
         self.is_restoring: bool = True
         """Whether neither `open` nor `adopt` has succeeded since the start, or since the last call of `restore`."""
-        self._restored: _Position | None = None
+        self._restored: Position | None = None
         """What `restore` has written to the database, until `adopt` loads it."""
         self.first_state_error: ConfigurationError | None = None
         """Why the latest rules refuse the first state. Only a chain that has begun under earlier ones can use it."""
         self.skipped_to: int = 0
         """The height of the last snapshot that this object has adopted."""
         before = genesis.initial_height - 1
-        self._start = _Position(genesis.hash, before, genesis.hash, before, before)
+        self._start = Position(genesis.hash, before, genesis.hash, before, before)
         charter, program = self._under_genesis(Charter(limits=first.limits)), machine.schema.selected
         self.executed = self.committed = Summary(
             self._start, Trees(), BlockHeader(), 0, None, program, LATEST_RULES, None, charter, {}
@@ -233,7 +150,7 @@ class State:
         """
         with self._rows.lock, _unwrapped():
             label = stored_label(database := self._opened(storage))
-            position = msgspec.msgpack.decode(label, type=_Position) if label else None
+            position = msgspec.msgpack.decode(label, type=Position) if label else None
             # Until a block has confirmed the first state, it is made again, so that an operator can correct it.
             if position is None or position.block_hash == position.genesis_hash:
                 self._create_first(database)
@@ -305,7 +222,7 @@ class State:
             trial=None,
         )
 
-    def _load(self, database: Database, position: _Position) -> None:
+    def _load(self, database: Database, position: Position) -> None:
         # The genesis of a restarted chain names the last block of the halted one.
         if position.genesis_hash != self._genesis.hash and position.block_hash != self._genesis.parent_hash:
             raise ConfigurationError(
@@ -318,9 +235,7 @@ class State:
         header, time_ms = msgspec.msgpack.decode(get(_HEADER) or b"", type=tuple[BlockHeader, int])
         self.executed = self.committed = self._with_verdict(self._summary(position, header, time_ms))
 
-    def _summary(
-        self, position: _Position, header: BlockHeader, time_ms: int, parent: Summary | None = None
-    ) -> Summary:
+    def _summary(self, position: Position, header: BlockHeader, time_ms: int, parent: Summary | None = None) -> Summary:
         program, revision = self._machine.schema.program(), self._governor.revision
         charter, accounts = (
             (parent.charter, parent.accounts) if parent and parent.revision == revision else self._governor.read()
@@ -348,7 +263,7 @@ class State:
             return None
         store = self._store = self._store or StateStore(self._rows, database)  # a node may sync instead of opening it
         states = {each.height: each.trees for each in store.snapshots}
-        states[msgspec.msgpack.decode(label, type=_Position).height] = store.trees
+        states[msgspec.msgpack.decode(label, type=Position).height] = store.trees
         if (height := max((each for each in states if each <= highest), default=None)) is None:
             return None
 
@@ -365,13 +280,12 @@ class State:
         Raises:
             StorageError: The snapshot is malformed, or the disk has failed.
         """
-        self._is_wanted = True
         with self._rows.lock:
-            self.is_restoring, self._is_wanted, self._store, self._restored = True, False, None, None
+            self.is_restoring, self._store, self._restored = True, None, None
             self._rows.clear()
             self._rows.failure = Restoring(_RESTORING)  # for a program that reads the fields of its instance
             database = self._opened(storage)
-        position = _Position(self._genesis.hash, height, b"", height, height)
+        position = Position(self._genesis.hash, height, b"", height, height)
         trees = replace_state(database, iter(partial(file.read, 1 << 18), b""), canonical(position), height)
         database.sync()
         self._restored = position
@@ -391,7 +305,7 @@ class State:
                 self._load(self._database, position)
                 self.is_restoring, self._restored = False, None
 
-    def _after(self, block: Block, keep_from: int, effects: Effects) -> _Position:
+    def _after(self, block: Block, keep_from: int, effects: Effects) -> Position:
         """Decide whether a block ends with a snapshot, and what is pruned with it. Return the position after it."""
         parent, last = self.committed, self.committed.position
         interval, snapshots = parent.charter.limits.snapshot_interval_ms, self._require_store().snapshots
@@ -403,7 +317,7 @@ class State:
         pruned_to = max(last.pruned_to, min(effects.retain_height - 1, last.pruned_to + PAGE_BLOCKS))
         effects.pruned_events = stored_among(self._require_open(), range(last.pruned_to + 1, pruned_to + 1))
         events_after = max(effects.pruned_events, default=last.events_after)
-        return _Position(self._genesis.hash, block.height, block.hash, events_after, pruned_to, block.time_ms)
+        return Position(self._genesis.hash, block.height, block.hash, events_after, pruned_to, block.time_ms)
 
     # --- Blocks ------------------------------------------------------------------------------------------------------
 
@@ -432,8 +346,9 @@ class State:
             if is_seen := has_work or bool(block.evidence) or is_set_back:
                 time_ms, seen_ms = block.time_ms, block.time_ms if is_set_back else max(block.time_ms, header.time_ms)
                 header = BlockHeader(header.height + 1, seen_ms, block.header.parent_hash, block.proposer.hex())
+                self._runner.skipped = self._skipped_in(block.height)
                 with following(parent.rules):
-                    self._run(block, header, transactions, effects)
+                    self.calls.run(parent, block, header, transactions, effects)
                 self._rows.put_library({_HEADER: canonical((header, time_ms))})
             elif isinstance(directive, Verdict):
                 self._carry_out(directive, block, effects)
@@ -464,77 +379,6 @@ class State:
             self._rows.put_library({_RULES: canonical(rules.number)})
         if rules.limits_refusals_after_restart:
             Lanes(self._rows, state.time_ms, state.charter.limits).allow_distant_expiries(block.time_ms)
-
-    def _run(self, block: Block, header: BlockHeader, transactions: Sequence[Transaction], effects: Effects) -> None:
-        parent, runner = self.committed, self._runner
-        version, limits, results = parent.program.version, parent.charter.limits, list[Result]()
-        runner.skipped = self._skipped_in(block.height)
-        lanes, seconds, running = Lanes(self._rows, parent.time_ms, limits), dict[Caller, float](), list[str]()
-
-        def calls() -> Iterator[tuple[Caller, bytes]]:
-            for index, transaction in enumerate(transactions):
-                share, short = parent.share_of(transaction), list[Result]()
-                is_applied = (
-                    share == transaction.account or not transaction.account
-                )  # a new key signs from the next block
-                for call in transaction.calls if is_applied else ():
-                    caller, started = transaction.caller_of(call), time.monotonic()
-                    fate = lanes.fate(share, caller, call, block.time_ms)
-                    if fate is not Fate.RUNS:
-                        is_applied &= fate in (Fate.USED, Fate.EXPIRED)
-                        continue
-                    lanes.count(share)
-                    running[:] = [name := name_in(call.command), str(caller)]
-                    self._log.note_call(block.height, *running)
-                    is_skipped = name in runner.skipped  # then not even its check runs
-                    if (transaction.account or not is_skipped) and self._refusal(transaction, call, header):
-                        is_applied = False
-                    elif is_skipped:
-                        lanes.record(share, caller, call, failure_of(rejection(ErrorCode.SKIPPED, name)))
-                    elif len(call.command) > (limit := command_limit(call.command, limits)):
-                        error = rejection(ErrorCode.COMMAND_TOO_LARGE, len(call.command), limit)
-                        lanes.record(share, caller, call, failure_of(error))
-                    else:
-                        yield caller, call.command
-                        lanes.record(share, caller, call, results[-1])
-                        if is_built_in(call.command) and isinstance(results[-1], bytes):
-                            effects.built_in.append((caller, call.command))
-                        if not isinstance(results[-1], bytes) or len(results[-1]) <= SHORT_RESULT_BYTES:
-                            short.append(results[-1])
-                        results[-1] = b""
-                    seconds[caller], running[:] = seconds.get(caller, 0) + time.monotonic() - started, []
-                effects.unapplied += [] if is_applied else [index]
-                if len(short) == len(transaction.calls):
-                    effects.results[transaction] = short
-
-        lanes.begin(block.time_ms)
-        try:
-            runner.run(header, version, limits, calls(), results, [each.validator for each in block.evidence])
-        except ApplicationError as error:
-            name, caller = running or (runner.emitted.hook, "the chain")
-            error.add_note(
-                f"Block {block.height} was running {name} for {caller}. If every node stops there and you cannot fix "
-                f'the class, start all nodes with skip=["{block.height}/{name}"].'
-            )
-            raise
-        if seconds and seconds[slowest := max(seconds, key=seconds.__getitem__)] >= SLOW_BLOCK_S:
-            self._log.note_trouble("slow", f"the calls of {str(slowest)!r} took {seconds[slowest]:.1f} s in one block")
-        if runner.emitted.events:
-            effects.events = EventBlock(block.height, header.time_ms, list(runner.emitted.events))
-
-    def _refusal(self, transaction: Transaction, call: Call, header: BlockHeader) -> str | None:
-        """Return why a key may not sign a call in the current state, if it may not."""
-        if transaction.account:
-            if self._governor.signs_for(transaction.key, transaction.account):
-                return None
-            return not_a_signer(transaction)
-        version, limits = self.committed.program.version, self.committed.charter.limits
-        if len(call.command) > command_limit(call.command, limits):
-            return "the command is longer than max_command_bytes"
-        failure = self._runner.check_open(
-            header, CommandContext(transaction.caller_of(call), version, limits), call.command
-        )
-        return None if failure is None else f"the call is refused: {failure}"
 
     # --- Changes and upgrades ----------------------------------------------------------------------------------------
 
@@ -653,24 +497,18 @@ class State:
             self._rows.generation += 1  # the machine selects its program again
 
     @contextmanager
-    def _before_queries(self) -> Iterator[None]:
-        """Hold the lock for the validator, which cuts a long query short."""
-        self._is_wanted = True
-        with self._rows.lock, _unwrapped():
-            self._is_wanted = False
-            self._require_open()
-            yield
-
-    @contextmanager
     def _whole_block(self) -> Iterator[None]:
         """Keep all readers from seeing a part of a block, also after the block has failed."""
-        with self._before_queries():
+        with self._rows.lock:
+            self._require_open()
             try:
-                with _unwrapped():
-                    yield
+                yield
             except BaseException as error:
-                self._rows.fail(NotReady(f"the node has failed while it executed a block: {error}", is_final=True))
-                raise
+                cause = error.error if isinstance(error, StateFailure) else error
+                self._rows.fail(NotReady(f"the node has failed while it executed a block: {cause}", is_final=True))
+                if cause is error:
+                    raise
+                raise cause from None
 
     @property
     def is_unwritten(self) -> bool:
@@ -700,22 +538,11 @@ class State:
 
     # --- Reading -----------------------------------------------------------------------------------------------------
 
-    def privacy_refusal(
-        self, calls: Sequence[Call], state: Summary, *, is_upgraded: bool = False
-    ) -> TransactionRejected | None:
-        """Return why no block after a state or its upgrade may have these calls, if one is for a private part."""
-        program = self._machine.schema.programs.get(state.program.version + is_upgraded, state.program)
-        try:
-            for call in calls:
-                self._machine.require_published(call.command, program)
-        except Rejected as error:
-            return TransactionRejected(error.reason)
-        return None
-
     def require_runnable(self, transaction: Transaction, now_ms: int) -> None:
         """Raise TransactionRejected unless a block on the committed state would run one of the calls."""
-        with self._before_queries():
-            for obstacle in self._obstacles(transaction, now_ms):
+        with self._rows.lock, _unwrapped():
+            self._require_open()
+            for obstacle in self.calls.obstacles(self.committed, transaction, now_ms):
                 if obstacle is None:
                     return
         raise TransactionRejected("its calls have been executed" if obstacle is Fate.USED else str(obstacle))
@@ -731,7 +558,7 @@ class State:
             self._require_open()
             state, outcomes, room = self.committed, list[Outcome](), LOOKUP_BYTES
             lanes = Lanes(self._rows, state.time_ms, state.charter.limits)
-            for call, obstacle in zip(transaction.calls, self._obstacles(transaction, now_ms), strict=True):
+            for call, obstacle in zip(transaction.calls, self.calls.obstacles(state, transaction, now_ms), strict=True):
                 if not isinstance(obstacle, Fate):
                     outcomes.append(obstacle)
                 elif room <= 0:
@@ -744,48 +571,8 @@ class State:
                     outcomes.append(row.result if row.is_of(call) else CallConflict(conflict))
             return outcomes
 
-    def _obstacles(
-        self, transaction: Transaction, now_ms: int
-    ) -> Iterator[Fate | ClientError | TransactionRejected | None]:
-        """Yield for each call why the next block would not run it, or None. With `Fate.USED`, its lane has a row."""
-        state, share = self.committed, self.committed.share_of(transaction)
-        lanes, earliest_ms = Lanes(self._rows, state.time_ms, state.charter.limits), state.time_ms
-        if state.position.genesis_hash != self._genesis.hash:  # a restart may have set the time back
-            earliest_ms = min(earliest_ms, self._genesis.time_ms)
-        for call in transaction.calls:
-            # Only a committed block proves that a call has expired, because a proposer may choose any later time than
-            # that block's. Until then the call is admitted, and so causes such a block.
-            caller, time_ms = transaction.caller_of(call), max(min(now_ms, call.expires_ms - 1), earliest_ms)
-            if (fate := lanes.fate(share, caller, call, time_ms)) is Fate.USED:
-                yield fate
-            elif fate is Fate.EXPIRED:
-                yield CallExpired("the call has expired, and this node has no result for it", call)
-            elif transaction.account not in ("", share):  # only now, because a call may have removed its own key
-                yield TransactionRejected(not_a_signer(transaction))
-            elif private := self.privacy_refusal([call], state):
-                yield private
-            elif fate is Fate.EARLY:
-                yield TransactionRejected("the call expires more than an hour ahead; compare the clocks")
-            elif not transaction.account and (refusal := self._current_refusal(transaction, call, now_ms)):
-                yield TransactionRejected(refusal)
-            elif fate is Fate.OVER_QUOTA:
-                text = f"{str(caller)!r} has used up its part of max_lane_bytes until the next full hour"
-                self._log.note_trouble("quota", text)
-                yield QuotaExceeded(text, call)
-            else:
-                yield None
-
-    def _current_refusal(self, transaction: Transaction, call: Call, now_ms: int) -> str | None:
-        header = self.committed.header
-        refusal = partial(self._refusal, transaction, call, replace(header, time_ms=max(now_ms, header.time_ms)))
-        try:
-            with following(self.committed.rules):
-                return self._within(BLOCKING_LIMIT_S, refusal)
-        except (ApplicationError, NotReady) as error:
-            return str(error)
-
     def query(self, request: bytes) -> bytes:
-        """Run a query on the committed state.
+        """Run a query on the committed state. Among `Readers`, a long one lets blocks pass.
 
         Raises:
             Rejected: The query has refused the request, or its answer is too long.
@@ -793,35 +580,16 @@ class State:
             NotReady: The state is closed, or the query has taken too long.
             StorageError: The database is damaged.
         """
-        with self._rows.lock:
+        with self._rows.lock, _unwrapped():
             self._require_open()
+            self._machine.schema.program()  # a block must not find the program half selected
             header, limits = self.committed.header, self.committed.charter.limits
+            read = TimedRead(self._machine.timers.state, QUERY_LIFETIME_S, self._store)
             with after_block(header, limits), following(self.committed.rules):
-                answer = value_of(self._within(QUERY_LIMIT_S, partial(self._runner.query, request, header.height)))
+                answer = value_of(read.run(partial(self._runner.query, request, header.height)))
         if len(answer) > limits.max_answer_bytes and not is_built_in(request):
             raise rejection(ErrorCode.ANSWER_TOO_LARGE, len(answer), limits.max_answer_bytes)
         return answer
-
-    def _within[T](self, limit_s: float, function: Callable[[], T]) -> T:
-        """Call a function that only reads, and interrupt it at its next access to a row once its time is up."""
-        started, objects, is_late = time.monotonic(), self._machine.timers.state, False
-
-        def on_access(_key: bytes, _size: int) -> None:
-            nonlocal is_late
-            if is_late := is_late or time.monotonic() - started > (BLOCKING_LIMIT_S if self._is_wanted else limit_s):
-                raise _Interrupted
-
-        objects.on_access = on_access
-        try:
-            result = function()
-            if not is_late:
-                return result
-        except ApplicationError:
-            if not is_late:
-                raise
-        finally:
-            objects.on_access = None
-        raise NotReady(f"the node has interrupted the class after {time.monotonic() - started:.1f} s", is_final=True)
 
     def paths(self, request: ProofRequest, requester: Caller) -> Paths:
         """Return the Merkle paths for a proof, all from the same committed state.
@@ -876,9 +644,9 @@ class State:
         return self._database
 
     def close(self) -> None:
-        """Close the database, after the running block or query."""
-        self._is_wanted = True
+        """Close the database, after the running block or the running slice of a query."""
         with self._rows.lock:
+            self._rows.generation += 1  # ends the queries that have paused
             database, self._database, self._store, self.is_restoring = self._database, None, None, False
             if database is not None:
                 database.close()
@@ -886,17 +654,7 @@ class State:
 
 def stored_height(database: Database) -> int:
     """Return the height of the state in a database that has one."""
-    return msgspec.msgpack.decode(stored_label(database), type=_Position).height
-
-
-def not_a_signer(transaction: Transaction) -> str:
-    """Return the reason for refusing a transaction whose account lacks its key."""
-    return f"the key {transaction.key.hex()} does not sign for the account {transaction.account!r}"
-
-
-def command_limit(call: bytes, limits: Limits) -> int:
-    """Return the maximum length of a command or query. A low limit does not keep governance from raising it again."""
-    return max(limits.max_command_bytes, Limits().max_command_bytes if is_built_in(call) else 0)
+    return msgspec.msgpack.decode(stored_label(database), type=Position).height
 
 
 @contextmanager
