@@ -1,8 +1,8 @@
 """Compare four ABCI nodes with four of CometBFT 0.38 on one application: `python -m benchmarks.cometbft`.
 
 The script needs CometBFT's programs `cometbft` and `abci-cli`, whose `kvstore` is the application of both sides.
-Each measurement has a new chain, and the two sides alternate. CPU time is that of the nodes, without the applications
-and the callers. Neither side pauses between blocks, or makes blocks while it is idle.
+Each run has a new chain, which gets the loads in turn, and the two sides alternate. CPU time is that of the nodes,
+without the applications and the callers. Neither side pauses between blocks, or makes blocks while it is idle.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ import shutil
 import subprocess
 import time
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from itertools import count
 from pathlib import Path
@@ -33,6 +33,7 @@ from bftkit.cli.signals import ends_on_signals
 
 NODES = 4
 LOADS = ("broadcast_tx_commit", 1), ("broadcast_tx_commit", 60), ("broadcast_tx_sync", 60)
+"""The methods with their numbers of callers. Only the last may leave a queue behind."""
 START_S = 60
 SETTINGS = {
     "CONSENSUS_CREATE_EMPTY_BLOCKS": "false",
@@ -125,8 +126,8 @@ class Connection:
         return int(json.loads((await self.call("abci_info"))["response"]["data"])["size"])
 
 
-async def load(nodes: list[RunningNode], method: str, callers: int, seconds: int) -> Figures:
-    numbers, latencies = count(), list[float]()
+async def load(nodes: list[RunningNode], numbers: Iterator[int], method: str, callers: int, seconds: int) -> Figures:
+    latencies = list[float]()
 
     async def send(address: Address) -> None:
         with closing(await Connection.open(address)) as connection:
@@ -146,7 +147,7 @@ async def load(nodes: list[RunningNode], method: str, callers: int, seconds: int
         async with asyncio.timeout(START_S):
             while not latencies or (await counters())[0] < 10:
                 await asyncio.sleep(0.1)
-        await asyncio.sleep(2 * WARM_UP_S)
+        await asyncio.sleep(WARM_UP_S)
         before = await counters()
         latencies.clear()
         await asyncio.sleep(seconds)
@@ -156,9 +157,10 @@ async def load(nodes: list[RunningNode], method: str, callers: int, seconds: int
     return done / took, 1_000 * median(latencies), 1_000 * cpu_s / done
 
 
-def measure(start: Starter, method: str, callers: int, seconds: int) -> Figures:
+def measure(start: Starter, seconds: int) -> list[Figures]:
     with ends_on_signals(), TemporaryDirectory(prefix="bftkit-cometbft-") as directory, ExitStack() as stack:
-        return asyncio.run(load(start(Path(directory), stack), method, callers, seconds))
+        nodes, numbers = start(Path(directory), stack), count()
+        return [asyncio.run(load(nodes, numbers, method, callers, seconds)) for method, callers in LOADS]
 
 
 def main() -> None:
@@ -167,11 +169,10 @@ def main() -> None:
     if missing := [name for name in ("cometbft", "abci-cli") if not shutil.which(name)]:
         parser.error(f"these programs are missing: {', '.join(missing)}")
     rows = []
-    for method, callers in LOADS:
-        pairs = [
-            [measure(start, method, callers, options.seconds) for start in (start_cometbft, start_bftkit)]
-            for _ in range(options.repeat)
-        ]
+    sides = start_cometbft, start_bftkit
+    rounds = [[measure(start, options.seconds) for start in sides] for _ in range(options.repeat)]
+    for number, (method, callers) in enumerate(LOADS):
+        pairs = [[side[number] for side in each] for each in rounds]
         ratios = [[ours / theirs for theirs, ours in zip(*pair, strict=True)] for pair in pairs]
         columns: list[Any] = [*zip(*pairs, strict=True), ratios]
         cells = [" / ".join(rounded(median(figure)) for figure in zip(*runs, strict=True)) for runs in columns]

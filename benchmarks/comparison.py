@@ -1,12 +1,11 @@
-"""Compare writes of 128 bytes to a replicated `Dict` and to etcd: `python -m benchmarks.comparison`.
+"""Compare writes of 128 bytes to a replicated `Dict`, etcd and PySyncObj: `python -m benchmarks.comparison`.
 
 The clusters run on this machine, and their measurements alternate. The table has the medians. CPU time is that of
 all members, without the client. The script needs `etcd`, `etcdctl` and `h2load` (on Debian: etcd-server, etcd-client
-and nghttp2-client).
+and nghttp2-client), and the package `pysyncobj`.
 
-Both sides overwrite one key, and sync their logs. The work differs: etcd's leader gets all calls over gRPC from a
-client in C, and its peers use no TLS. bftkit's nodes get the calls in turn over HTTP from the Python client, use TLS,
-sign calls and votes, and keep a Merkle tree of the state. Under Raft, both have three members and need a majority.
+All overwrite one key. Under Raft, all have three members and need a majority. The work differs otherwise, as
+docs/start/comparison.md describes.
 """
 
 import json
@@ -15,6 +14,8 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -23,6 +24,7 @@ from benchmarks.networks import VALUE, network, puts
 from benchmarks.options import series_parser
 from benchmarks.programs import running
 from benchmarks.publishing import origin, report
+from benchmarks.syncobj import Cluster, syncobj_cluster
 from benchmarks.tables import caveats, markdown, measured, rounded
 from bftkit.bench.environment import OtherLoad, total_cpu_seconds
 from bftkit.bench.percentiles import Histogram, percentiles
@@ -93,9 +95,24 @@ def measure_etcd(directory: Path, url: str, pids: list[int], callers: int, secon
     for _, code, microseconds in map(str.split, (directory / "log").read_text(encoding="ascii").splitlines()):
         if code == "200":
             latencies.record(int(microseconds))
+    return _peer_run(callers, seconds, writes, cpu_s, latencies, share)
+
+
+def measure_syncobj(cluster: Cluster, callers: int, seconds: int) -> Run:
+    """Write in PySyncObj's leader in a closed loop."""
+    cluster.write(callers, 1)
+    cpu_s, others = total_cpu_seconds(cluster.pids), OtherLoad()
+    writes = cluster.write(callers, seconds)
+    share, cpu_s, latencies = others.share(), total_cpu_seconds(cluster.pids) - cpu_s, Histogram()
+    for each in writes:
+        latencies.record(round(1e6 * each))
+    return _peer_run(callers, seconds, len(writes), cpu_s, latencies, share)
+
+
+def _peer_run(callers: int, seconds: int, writes: float, cpu_s: float, latencies: Histogram, share: float) -> Run:
     return Run(
         mode="running",
-        engine="etcd",
+        engine="raft",
         validators=MEMBERS,
         payload_bytes=len(VALUE),
         outstanding=callers,
@@ -124,9 +141,14 @@ def main() -> None:
     options = parser.parse_args()
     if missing := [name for name in ("etcd", "etcdctl", "h2load") if not shutil.which(name)]:
         parser.error(f"these programs are missing: {', '.join(missing)}")
+    if not find_spec("pysyncobj"):
+        parser.error("PySyncObj is missing; use `uv run --with pysyncobj`")
     with ends_on_signals(), ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="bftkit-etcd-")))
         systems = {"etcd": partial(measure_etcd, directory, *stack.enter_context(etcd_cluster(directory)))}
+        for name, batches in (("PySyncObj", True), ("PySyncObj without batches", False)):
+            cluster = stack.enter_context(syncobj_cluster(directory, MEMBERS, batches=batches))
+            systems[name] = partial(measure_syncobj, cluster)
         for engine in options.engines:
             if engine == "raft":
                 chain = stack.enter_context(network(engine=engine, majority_engines=(engine,), validators=MEMBERS))
@@ -144,7 +166,8 @@ def main() -> None:
         rows.append([f"{system}, {run.validators} members{caveats(run)}", *map(rounded, figures)])
     head = ["writes of 128 bytes", "callers", "per second", "median ms", "members' CPU ms for each", "times etcd's"]
     etcd = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
-    report("etcd", markdown(head, rows), origin(options.repeat, f"etcd {etcd}"), publish=options.publish)
+    peers = f"etcd {etcd}", f"PySyncObj {version('pysyncobj')}"
+    report("etcd", markdown(head, rows), origin(options.repeat, *peers), publish=options.publish)
 
 
 if __name__ == "__main__":

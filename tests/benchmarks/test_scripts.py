@@ -125,7 +125,10 @@ class TestWithProcesses:
         assert [each["peers"] for each in lag.values()] == [2, 1]
 
     def test_overload(self):
-        assert json.loads(output_of("overload --seconds 1 --connections 20"))["flooded"]["answers"].keys() >= {
+        assert output_of("overload --seconds 1 --block-interval-ms 50").count("\n| ") == 4
+
+    def test_flood(self):
+        assert json.loads(output_of("flood --seconds 1 --connections 20"))["flooded"]["answers"].keys() >= {
             "200",
             "400",
         }
