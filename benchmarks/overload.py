@@ -109,7 +109,8 @@ async def rpc(blocks: Blocks) -> AsyncIterator[Call]:
             reply = await response.json()
         if "result" in reply:
             return "result"
-        return "refused" if reply["error"]["data"].startswith("mempool is full") else "unknown"
+        is_refused = response.status == 503 or reply["error"]["data"].startswith("mempool is full")
+        return "refused" if is_refused else "unknown"
 
     max_bytes = RESERVED_BYTES + blocks.calls * (len(transaction(0)) + 3)  # each has a tag and a length
     document = {

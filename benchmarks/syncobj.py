@@ -9,6 +9,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
+
 lazy from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf  # type: ignore[import-not-found]  # it is no dependency
 lazy from pysyncobj.batteries import ReplDict  # type: ignore[import-not-found]  # likewise
 

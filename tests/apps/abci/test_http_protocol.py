@@ -134,7 +134,7 @@ async def test_a_reset_connection_counts_although_another_has_its_address(tmp_pa
             await anyio.wait_readable(second)
             received = second.recv(100)
         released.set()
-    assert not received
+    assert statuses(received) in ([503], [])
 
 
 async def test_a_closed_connection_is_freed_after_many_bytes_however_few_objects_it_has(tmp_path, monkeypatch):

@@ -187,6 +187,7 @@ async def test_connections_beyond_the_limit_and_idle_ones_are_closed(node, monke
     place = host_and_port(node.home.settings().rpc)
     async with await anyio.connect_tcp(*place) as first, await anyio.connect_tcp(*place) as second:
         async with await anyio.connect_tcp(*place) as third:
+            assert (await third.receive()).startswith(b"HTTP/1.1 503")
             with pytest.raises((anyio.EndOfStream, anyio.BrokenResourceError)):
                 await third.receive()
         monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 0.01)
@@ -266,7 +267,8 @@ async def test_the_calls_of_clients_that_have_left_still_count(node, monkeypatch
     async with await anyio.connect_tcp(*host_and_port(node.home.settings().rpc)) as stream:
         await stream.send(b"GET /abci_query HTTP/1.1\r\nhost: node\r\n\r\n")
         await until(lambda: node.application.calls("query"))
-    assert (await node.get("/health")).status_code == 503
+    refused = await node.get("/health")
+    assert (refused.status_code, "try again later" in refused.json()["error"]["data"]) == (503, True)
     released.set()
 
 

@@ -6,6 +6,7 @@ the application may hold them back until it gets a `Flush`.
 
 import asyncio  # noqa: TID251 - the node runs only on asyncio, and a stream of anyio needs a task for each direction
 import logging
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -44,12 +45,11 @@ def method_name(kind: str) -> str:
 def frame(message: Message, version: Version) -> bytes:
     """Encode a message with its length."""
     data: bytes = message.SerializeToString()
-    length, prefix = len(data) << (version == "0.34"), bytearray()
-    while length >= 0x80:
-        prefix.append(length & 0x7F | 0x80)
-        length >>= 7
-    prefix.append(length)
-    return bytes(prefix) + data
+    return _varint(len(data) << (version == "0.34")) + data
+
+
+def _varint(number: int) -> bytes:
+    return number.to_bytes() if number < 0x80 else (number & 0x7F | 0x80).to_bytes() + _varint(number >> 7)
 
 
 def take_frame(buffer: bytearray, version: Version) -> bytes | None:
@@ -82,8 +82,8 @@ class _Exchange:
 
     kinds: list[str]
     responses: list[Message] = field(default_factory=list)
-    done: anyio.Event = field(default_factory=anyio.Event)
-    since: float = field(default_factory=anyio.current_time)
+    done: asyncio.Event = field(default_factory=asyncio.Event)
+    since: float = field(default_factory=time.monotonic)
 
     @property
     def awaited(self) -> str:
@@ -124,7 +124,7 @@ class Connection(asyncio.Protocol):
                 # An exchange has no timeout, because a migration may take hours. The node does not vote meanwhile.
                 with anyio.move_on_after(pause) as waiting:
                     await self._has_failed.wait()
-                waited = anyio.current_time() - self._exchange.since if self._exchange else 0
+                waited = time.monotonic() - self._exchange.since if self._exchange else 0
                 if is_silent := waiting.cancelled_caught and waited >= REPORT_INTERVAL_S:
                     _logger.warning("%s", self._failure(f"has been silent for {waited:.0f} s"))
                 pause = REPORT_INTERVAL_S if is_silent else REPORT_INTERVAL_S / 2

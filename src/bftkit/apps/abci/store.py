@@ -4,9 +4,11 @@ A block's results are durable before the application commits the block. So the n
 which it finds the application, although the application reports only that height and its hash.
 """
 
+import asyncio  # noqa: TID251 - anyio's threads need three iterations of the event loop for each call
 import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from hashlib import sha256
 from itertools import chain, groupby, islice
@@ -15,6 +17,7 @@ from typing import Any, NamedTuple
 
 import anyio
 import msgspec
+from anyio.lowlevel import checkpoint_if_cancelled
 
 from bftkit import StorageError
 from bftkit.apps.abci.hashes import MerkleTree
@@ -126,12 +129,12 @@ class Search(NamedTuple):
 
 
 def _attributes(header: Header, execution: Execution) -> Iterator[tuple[bytes, bytes, int, int, int]]:
-    """Yield a block's rows of the index."""
+    """Yield a block's rows of the index. Protobuf slices a repeated field much faster than it iterates over one."""
     height, own = header.height, [*execution.opening.events, *execution.closing.events]
     yield _BLOCK_HASH, header.hash, height, _BLOCK, 0
-    for position, events in enumerate([own, *(result.events for result in execution.results)], _BLOCK):
+    for position, events in enumerate([own, *(result.events[:] for result in execution.results)], _BLOCK):
         for number, event in enumerate(events):
-            for each in event.attributes if (kind := event.type) else ():
+            for each in event.attributes[:] if (kind := event.type) else ():
                 if each.index and (key := each.key):
                     yield (
                         (kind + b"." + key)[:MAX_INDEXED_BYTES],
@@ -202,7 +205,7 @@ class Database:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / RESULTS_FILE
-        self._limiter: anyio.CapacityLimiter | None = None
+        self._thread = ThreadPoolExecutor(1, "bftkit-results")
         with self._errors(), ExitStack() as opened:
             if not self._path.exists():
                 self._path.touch(0o600)  # SQLite gives its other files the same permissions
@@ -216,13 +219,15 @@ class Database:
             opened.pop_all()
 
     def close(self) -> None:
-        """Close the connection."""
+        """Wait for the running call, and close the connection."""
+        self._thread.shutdown()
         self._connection.close()
 
     async def run[T](self, method: Callable[..., T], *arguments: object) -> T:
-        """Call a method of this class in a thread, after the earlier calls."""
-        self._limiter = self._limiter or anyio.CapacityLimiter(1)
-        return await anyio.to_thread.run_sync(method, self, *arguments, limiter=self._limiter)
+        """Call a method of this class in a thread, after the earlier calls. A cancellation waits for its end."""
+        await checkpoint_if_cancelled()
+        with anyio.CancelScope(shield=True):
+            return await asyncio.get_running_loop().run_in_executor(self._thread, method, self, *arguments)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

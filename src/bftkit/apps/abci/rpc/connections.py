@@ -7,12 +7,14 @@ import asyncio  # noqa: TID251 - a callback of uvicorn's protocol has no task gr
 import math
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import anyio
+import msgspec
 import uvicorn
 from starlette.types import Scope
 
@@ -63,6 +65,16 @@ REQUEST_TIMEOUT_S = 120.0
 
 SWEEP_S = 0.25
 
+BUSY_REPLY = msgspec.json.encode(
+    {"jsonrpc": "2.0", "id": None, "error": RpcError("too many clients are waiting; try again later").document()}
+)
+"""The reply to a request that was not read, because there are too many connections or calls."""
+
+_BUSY_RESPONSE = (
+    b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: application/json\r\n"
+    b"content-length: %d\r\n\r\n%b" % (len(BUSY_REPLY), BUSY_REPLY)
+)
+
 
 def listen(host: str, port: int) -> socket.socket:
     """Bind the RPC's address, or raise ConfigurationError."""
@@ -77,6 +89,21 @@ def listen(host: str, port: int) -> socket.socket:
 
 class EmbeddedServer(uvicorn.Server):
     """A server in a program that does other things too."""
+
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self._is_stopping = anyio.Event()
+
+    def stop(self) -> None:
+        """Let `serve` close the connections and return."""
+        self.should_exit = True
+        self._is_stopping.set()
+
+    async def main_loop(self) -> None:
+        """Renew the header `Date` once a second. Uvicorn would wake ten times as often to look for a stop."""
+        while not await self.on_tick(0):
+            with anyio.move_on_after(1):
+                await self._is_stopping.wait()
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -106,6 +133,20 @@ class _Client:
         return self.lines > MAX_LINES or self.separators > MAX_SEPARATORS
 
 
+@dataclass(slots=True)
+class _Counted:
+    """Bytes that count until the end of a `with` block. A generator would cost each request several times as much."""
+
+    release: Callable[[int], None]
+    size: int
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.release(self.size)
+
+
 class Clients:
     """The connections, their requests, and the replies that have not been sent."""
 
@@ -114,11 +155,14 @@ class Clients:
         """By transport. A client that resets a connection can use its address again while that socket is still open."""
         self._waiting = self._buffered = self._held = self._frames = 0
         self._garbage = Garbage()
+        self._has_work = asyncio.Event()
+        """Set while a sweep may find a connection or a reply."""
         self.slices: TimeSlices = TimeSlices()
 
     def bounded(self, protocol: Any, *, is_http: bool = False) -> Any:
         """Return a subclass of an asyncio protocol, whose connections count towards the bounds."""
         clients, trim, slices, garbage = self._clients, self._trim, self.slices, self._garbage
+        has_work = self._has_work
 
         class Bounded(protocol):  # type: ignore[misc]
             def connection_made(self, transport: Any) -> None:
@@ -128,8 +172,10 @@ class Clients:
                 clients.pop(transport, None)  # a WebSocket continues an HTTP connection
                 if len(clients) < MAX_CONNECTIONS:
                     clients[transport] = self.__client
+                    has_work.set()
                 else:
-                    transport.abort()
+                    transport.write(_BUSY_RESPONSE)  # a mere reset would leave the outcome of its call unknown
+                    transport.close()
 
             def data_received(self, data: bytes) -> None:
                 garbage.add(len(data))
@@ -206,41 +252,43 @@ class Clients:
 
     def on_complete(self, scope: Scope) -> int:
         """Note that a request or a WebSocket's message has been read, and return the size of its head."""
-        size = len(scope["raw_path"]) + len(scope["query_string"]) + sum(len(a) + len(b) for a, b in scope["headers"])
+        size = len(scope["raw_path"]) + len(scope["query_string"]) + sum(map(len, chain(*scope["headers"])))
         scope["state"]["client"].received = size
         return size
 
-    @contextmanager
-    def holding(self, size: int) -> Iterator[None]:
+    def holding(self, size: int) -> AbstractContextManager[None]:
         """Count the bytes that a call keeps, also after its client has left, or raise RpcError if there is no room."""
         if size > SHORT_BYTES and self._held + size > MAX_HELD_BYTES:
             raise RpcError("too many long requests are waiting; try again later")
         self._held += size
-        try:
-            yield
-        finally:
-            self._held -= size
+        return _Counted(self._release, size)
+
+    def _release(self, size: int) -> None:
+        self._held -= size
 
     async def room(self) -> None:
         """Wait until another reply may be built."""
         while self._waiting + self._buffered > MAX_UNSENT_BYTES:
             await anyio.sleep(SWEEP_S)
 
-    @contextmanager
-    def sending(self, data: bytes) -> Iterator[None]:
+    def sending(self, data: bytes) -> AbstractContextManager[None]:
         """Count a reply while it is sent, and afterwards until the next sweep has looked at the buffers."""
         self._waiting += len(data)
-        try:
-            yield
-        finally:
-            self._waiting -= len(data)
-            self._buffered += len(data)
-            self._garbage.add(len(data))
+        return _Counted(self._on_sent, len(data))
+
+    def _on_sent(self, size: int) -> None:
+        self._waiting -= size
+        self._buffered += size
+        self._garbage.add(size)
+        self._has_work.set()
 
     async def sweep(self) -> None:
         """Abort the connections that are too slow or hold too much, and free the closed ones, until cancelled."""
         while True:
+            await self._has_work.wait()
             await anyio.sleep(SWEEP_S)
+            if not self._clients:
+                self._has_work.clear()
             self._garbage.collect_if_due()
             now, self._buffered, self._frames = time.monotonic(), 0, 0
             for client in sorted(self._clients.values(), key=lambda each: each.transport.get_write_buffer_size()):

@@ -1,16 +1,15 @@
 """The methods of the RPC, except for subscriptions."""
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from ipaddress import ip_address
 
 import anyio
 import msgspec
 
-from bftkit import Overloaded, TransactionRejected
 from bftkit.apps.abci import messages
-from bftkit.apps.abci.application import AbciApplication, Submission, transactions_of
+from bftkit.apps.abci.application import AbciApplication, transactions_of
 from bftkit.apps.abci.client import Version
 from bftkit.apps.abci.evidence import offences
 from bftkit.apps.abci.genesis import GenesisDocument, format_time, parameters_json
@@ -18,11 +17,12 @@ from bftkit.apps.abci.handshake import ask_info, node_version
 from bftkit.apps.abci.messages import text
 from bftkit.apps.abci.rpc import documents
 from bftkit.apps.abci.rpc.arguments import Kind, RpcError
+from bftkit.apps.abci.rpc.broadcasts import Broadcasts
 from bftkit.apps.abci.rpc.documents import Document, upper_hex
 from bftkit.apps.abci.rpc.query import Query
 from bftkit.apps.abci.state import State, address_of, in_order
 from bftkit.apps.abci.store import MAX_RESULT_BYTES, Database, Execution, Located
-from bftkit.chain import Block, Receipt, Validator
+from bftkit.chain import Block, Validator
 
 TIMEOUT_S = 10.0
 """How long a call waits for the application, or for a transaction's block."""
@@ -149,6 +149,7 @@ class Methods:
         address: str,
     ) -> None:
         self._application, self._store, self._genesis, self._address = application, store, genesis, address
+        self._broadcasts = Broadcasts(application)
         self.validator: Validator = validator
         self.version: Version = application.version
 
@@ -356,61 +357,30 @@ class Methods:
 
     # --- Transactions ------------------------------------------------------------------------------------------------
 
-    @asynccontextmanager
-    async def _checking(self, tx: bytes, awaited: str) -> AsyncIterator[tuple[Submission, Receipt]]:
-        """Submit a transaction, and wait for `CheckTx`. A code other than 0 is a result, and not an error."""
-        _check_length(tx)
-        submissions = self._application.submissions
-        if tx in submissions:
-            raise RpcError("tx already exists in cache")
-        submissions[tx] = submission = Submission()
-        try:
-            with anyio.fail_after(TIMEOUT_S):
-                receipt = await self._application.mempool.submit(tx)
-                try:
-                    await receipt.admitted()
-                except TransactionRejected:
-                    if submission.checked is None or not submission.checked.code:
-                        raise
-                if submission.checked is None:
-                    raise RpcError("tx already exists in cache")
-                yield submission, receipt
-        except Overloaded as error:
-            raise RpcError(f"mempool is full: {error}") from None  # as CometBFT's clients expect
-        except TransactionRejected as error:
-            raise RpcError(f"the mempool has dropped the transaction: {error}") from None
-        except TimeoutError:
-            raise RpcError(f"timed out waiting for tx to be {awaited}") from None
-        finally:
-            del submissions[tx]
-
     async def broadcast_tx_async(self, tx: bytes = b"") -> Document:
         """Queue a transaction for `CheckTx`."""
         _check_length(tx)
-        with anyio.move_on_after(TIMEOUT_S):
-            await self._application.mempool.submit(tx)
-            return {"code": 0, "data": "", "log": "", "codespace": "", "hash": documents.hash_of(tx)}
-        raise RpcError("mempool is full")
+        await self._broadcasts.queue(tx, TIMEOUT_S)
+        return {"code": 0, "data": "", "log": "", "codespace": "", "hash": documents.hash_of(tx)}
 
     async def broadcast_tx_sync(self, tx: bytes = b"") -> Document:
         """Return the response to `CheckTx`."""
-        async with self._checking(tx, "checked") as (submission, _):
-            result: messages.Message = submission.checked
-            shown = {"data": upper_hex(result.data), "log": text(result.log), "codespace": text(result.codespace)}
-            return {"code": result.code, **shown, "hash": documents.hash_of(tx)}
+        _check_length(tx)
+        result: messages.Message = (await self._broadcasts.check(tx, TIMEOUT_S)).checked
+        shown = {"data": upper_hex(result.data), "log": text(result.log), "codespace": text(result.codespace)}
+        return {"code": result.code, **shown, "hash": documents.hash_of(tx)}
 
     async def broadcast_tx_commit(self, tx: bytes = b"") -> Document:
         """Return the response to `CheckTx` and, if that has accepted the transaction, its result in a block."""
-        async with self._checking(tx, "included in a block") as (submission, receipt):
-            checked: messages.Message = submission.checked
-            height = 0 if checked.code else await receipt.finalized()
-            executed = submission.executed if height else messages.TxResult()
-            return {
-                "check_tx": documents.tx_result(checked, self.version),
-                "tx_result" if self.version == "0.38" else "deliver_tx": documents.tx_result(executed, self.version),
-                "hash": documents.hash_of(tx),
-                "height": str(height),
-            }
+        _check_length(tx)
+        submission, height = await self._broadcasts.commit(tx, TIMEOUT_S)
+        executed = submission.executed if height else messages.TxResult()
+        return {
+            "check_tx": documents.tx_result(submission.checked, self.version),
+            "tx_result" if self.version == "0.38" else "deliver_tx": documents.tx_result(executed, self.version),
+            "hash": documents.hash_of(tx),
+            "height": str(height),
+        }
 
     async def check_tx(self, tx: bytes = b"") -> Document:
         """Call `CheckTx`, without adding the transaction to the mempool."""

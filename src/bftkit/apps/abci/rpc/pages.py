@@ -8,7 +8,6 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 import anyio
-from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Scope
 
@@ -27,6 +26,10 @@ class Refusal(NamedTuple):
     reason: str
 
 
+def _text(value: bytes | None) -> str | None:
+    return None if value is None else value.decode("latin-1")
+
+
 class Pages:
     """Admits programs, and the pages of the listed origins.
 
@@ -40,6 +43,8 @@ class Pages:
         self._origins = origins
         self._pattern = "(?i)" + "|".join(re.escape(origin).replace(r"\*", ".*") for origin in origins)
         self._next_report = -math.inf
+        self._last_host: str | None = None
+        """The last name that was admitted. Most requests repeat it, and parsing an IP address is slow."""
 
     def with_cors(self, application: ASGIApp) -> ASGIApp:
         """Add the headers with which a browser lets a listed page read the replies."""
@@ -51,19 +56,20 @@ class Pages:
 
     def refusal(self, scope: Scope) -> Refusal | None:
         """Return why a request or a WebSocket may be a foreign page's, or None if the RPC may answer it."""
-        refusal = None if "*" in self._origins else self._judge(Headers(scope=scope), scope["path"])
+        refusal = None if "*" in self._origins else self._judge(dict(scope["headers"]), scope["path"])
         if refusal is not None and anyio.current_time() >= self._next_report:
             self._next_report = anyio.current_time() + REPORT_INTERVAL_S
             _logger.warning("the RPC has refused a request: %s", refusal.reason)
         return refusal
 
-    def _judge(self, headers: Headers, path: str) -> Refusal | None:
-        host, origin = headers.get("host"), headers.get("origin")
-        if not self._hosts.admits(host):
+    def _judge(self, headers: dict[bytes, bytes], path: str) -> Refusal | None:
+        host, origin = _text(headers.get(b"host")), _text(headers.get(b"origin"))
+        if host != self._last_host and not self._hosts.admits(host):
             return Refusal(HTTPStatus.MISDIRECTED_REQUEST, self._hosts.refusal(host))
+        self._last_host = host
         if origin is None:
             # An image or a link names no origin. Its page cannot read the reply, but could send a transaction.
-            is_foreign = headers.get("sec-fetch-site") in ("cross-site", "same-site")
+            is_foreign = headers.get(b"sec-fetch-site") in (b"cross-site", b"same-site")
             if is_foreign and path.strip("/").startswith(("broadcast_tx", "check_tx")):
                 return Refusal(HTTPStatus.FORBIDDEN, "a link or an image on another site cannot send a transaction")
             return None

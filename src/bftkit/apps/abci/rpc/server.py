@@ -19,7 +19,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 from bftkit import BftkitError
 from bftkit.apps.abci.rpc import arguments
 from bftkit.apps.abci.rpc.arguments import RpcError, parse_arguments
-from bftkit.apps.abci.rpc.connections import BACKLOG, MAX_CONNECTIONS, Clients, EmbeddedServer
+from bftkit.apps.abci.rpc.connections import BACKLOG, BUSY_REPLY, MAX_CONNECTIONS, Clients, EmbeddedServer
 from bftkit.apps.abci.rpc.documents import Document
 from bftkit.apps.abci.rpc.http_protocol import adapted
 from bftkit.apps.abci.rpc.methods import (
@@ -70,6 +70,9 @@ class _Request(msgspec.Struct, frozen=True):
     id: int | Annotated[str, msgspec.Meta(max_length=MAX_ID_LENGTH)] | None = None
 
 
+_decode_requests = msgspec.json.Decoder(_Request | list[_Request]).decode
+
+
 def _reply(identifier: object, outcome: Document | RpcError) -> bytes:
     content = {"error": outcome.document()} if isinstance(outcome, RpcError) else {"result": outcome}
     return msgspec.json.encode({"jsonrpc": "2.0", "id": identifier, **content})
@@ -78,27 +81,46 @@ def _reply(identifier: object, outcome: Document | RpcError) -> bytes:
 async def _answer(body: bytes, call: Call, clients: Clients) -> tuple[bytes, int]:
     """Answer a JSON-RPC request or a batch, with an HTTP status. Notifications are ignored, as in CometBFT."""
     try:
-        if sum(map(body.count, b",[{")) > MAX_VALUES:
+        if len(body) > MAX_VALUES and sum(map(body.count, b",[{")) > MAX_VALUES:
             raise msgspec.ValidationError(f"the request has more than {MAX_VALUES:,} commas and brackets")
-        parsed = msgspec.json.decode(body, type=_Request | list[_Request])
+        parsed = _decode_requests(body)
         if isinstance(parsed, list) and not 0 < len(parsed) <= MAX_BATCH:
             raise msgspec.ValidationError(f"a batch must have 1 to {MAX_BATCH} requests")
     except (ValueError, RecursionError) as error:
         code = arguments.INVALID_REQUEST if isinstance(error, msgspec.ValidationError) else arguments.PARSE_ERROR
         return _reply(None, RpcError(str(error), code)), 500 if code == arguments.PARSE_ERROR else 200
+    if not isinstance(parsed, list):
+        return await _answer_one(parsed, call), 200
     replies: list[bytes] = []
-    for request in [each for each in (parsed if isinstance(parsed, list) else [parsed]) if each.id is not None]:
+    for request in [each for each in parsed if each.id is not None]:
         try:
             if (size := sum(map(len, replies))) > MAX_BATCH_BYTES:
                 raise RpcError("the batch's replies are too long; send this request separately")
             with clients.holding(size):
                 if replies:
                     await clients.slices.wait()
-                if (result := await call(request.method, request.params, request.id)) is not None:
-                    replies.append(_reply(request.id, result))
+                if reply := await _answer_one(request, call):
+                    replies.append(reply)
         except RpcError as error:
             replies.append(_reply(request.id, error))
-    return b"[%b]" % b",".join(replies) if isinstance(parsed, list) and replies else b"".join(replies), 200
+    return b"[%b]" % b",".join(replies) if replies else b"", 200
+
+
+async def _answer_one(request: _Request, call: Call) -> bytes:
+    """Return the reply to a request, or nothing if it needs none."""
+    try:
+        result = None if request.id is None else await call(request.method, request.params, request.id)
+    except RpcError as error:
+        return _reply(request.id, error)
+    return b"" if result is None else _reply(request.id, result)
+
+
+async def _translated(function: Callable[[], Awaitable[Any]]) -> Any:
+    """Await a call, and turn an error of the node into one for the client."""
+    try:
+        return await function()
+    except BftkitError as error:
+        raise RpcError(str(error)) from None
 
 
 async def _body(receive: Receive) -> bytes | None:
@@ -136,7 +158,7 @@ class Rpc:
                 await self._refuse(scope, receive, send, refusal)
             elif kind == "http" and self._in_progress[kind] > MAX_CONNECTIONS:
                 self.clients.on_complete(scope)
-                await self._send(send, b"", 503)
+                await self._send(send, BUSY_REPLY, 503)
             elif kind == "http":
                 if (body := await _body(receive)) is not None:
                     await self.take(scope, body, partial(self._respond, scope), partial(self._send, send))
@@ -177,10 +199,13 @@ class Rpc:
             reason = f"{method} needs the WebSocket at /websocket" if method in _SUBSCRIPTION_METHODS else reason
             raise RpcError(reason, arguments.METHOD_NOT_FOUND)
         function = partial(getattr(self.methods, method), **parse_arguments(given, PARAMETERS[method]))
-        is_query = method == "abci_query"
-        lock = self._querying if is_query else self._reading if method in READ_FROM_DISK else None
-        with waiting_for_application() if is_query else nullcontext():
-            result: Document = await self._build(function, lock, waits=method not in SHORT_REPLIES)
+        if method in SHORT_REPLIES:
+            result: Document = await _translated(function)
+        elif method == "abci_query":
+            with waiting_for_application():
+                result = await self._build(function, self._querying)
+        else:
+            result = await self._build(function, self._reading if method in READ_FROM_DISK else None)
         return result
 
     async def events(self, query: Query, height: int, first: int) -> list[tuple[int, Document]]:
@@ -190,16 +215,10 @@ class Rpc:
         found: list[tuple[int, Document]] = await self._build(find, self._matching)
         return found
 
-    async def _build(
-        self, function: Callable[[], Awaitable[Any]], lock: anyio.Lock | None, *, waits: bool = True
-    ) -> Any:
+    async def _build(self, function: Callable[[], Awaitable[Any]], lock: anyio.Lock | None) -> Any:
         async with lock or nullcontext():
-            if waits:
-                await self.clients.room()
-            try:
-                return await function()
-            except BftkitError as error:
-                raise RpcError(str(error)) from None
+            await self.clients.room()
+            return await _translated(function)
 
     async def _send(self, send: Send, body: bytes, status: int) -> None:
         headers = [(b"content-length", b"%d" % len(body)), (b"content-type", b"application/json")]
@@ -330,4 +349,4 @@ async def serve(methods: Methods, listener: socket.socket, pages: Pages) -> None
         try:
             await rpc.clients.sweep()
         finally:
-            server.should_exit = True
+            server.stop()
