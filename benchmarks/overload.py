@@ -183,7 +183,7 @@ async def measure(interface: Interface, blocks: Blocks, load: float, seconds: in
         capacity = await callers.capacity(blocks)
         counted_from = time.monotonic() + TIMEOUT_S
         await callers.offer(load * capacity, TIMEOUT_S + seconds)
-    counted = [each for each in callers.answers if each.ended >= counted_from]
+    counted = [each for each in callers.answers if 0 <= each.ended - counted_from < seconds]
     results, refusals = (
         [each.ended - each.began for each in counted if each.outcome == outcome] for outcome in ("result", "refused")
     )

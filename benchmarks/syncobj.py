@@ -83,8 +83,8 @@ def syncobj_cluster(directory: Path, size: int, *, batches: bool) -> Iterator[Cl
             process = context.Process(target=_serve, args=(own, others, directory / str(port), batches, theirs))
             with theirs:
                 process.start()
+            members.append(stack.enter_context(ours))
             stack.callback(process.join)
             stack.callback(process.kill)
             pids.append(process.pid or 0)
-            members.append(stack.enter_context(ours))
         yield Cluster(pids, members)

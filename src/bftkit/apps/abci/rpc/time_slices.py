@@ -2,11 +2,13 @@
 
 import asyncio  # noqa: TID251 - anyio cannot schedule a callback for the next iteration
 import time
-
-import anyio
+from itertools import islice
 
 SLICE_S = 0.01
 """The time after which the clients' further work waits for a later iteration."""
+
+MAX_WOKEN = 64
+"""Number of waiting tasks that one slice wakes. Waking hundreds, only to wait again, would take as long as the slice."""
 
 
 class TimeSlices:
@@ -20,7 +22,7 @@ class TimeSlices:
         self._ends_at: float | None = None
         """The end of this iteration's slice, or None before its first work."""
         self._is_renewing = False
-        self._waiting: dict[object, anyio.Event] = {}
+        self._waiting: dict[object, asyncio.Event] = {}
 
     def is_free(self) -> bool:
         """Return whether new work may begin at once."""
@@ -33,7 +35,7 @@ class TimeSlices:
         place = object()
         try:
             while place not in self._waiting or not self._has_time():
-                self._waiting[place] = renewed = anyio.Event()  # a known key keeps its place
+                self._waiting[place] = renewed = asyncio.Event()  # a known key keeps its place
                 self._renew_soon()
                 await renewed.wait()
         finally:
@@ -53,5 +55,7 @@ class TimeSlices:
 
     def _renew(self) -> None:
         self._ends_at, self._is_renewing = None, False
-        for renewed in self._waiting.values():
+        for renewed in islice(self._waiting.values(), MAX_WOKEN):
             renewed.set()
+        if len(self._waiting) > MAX_WOKEN:
+            self._renew_soon()
