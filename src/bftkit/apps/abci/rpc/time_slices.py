@@ -8,7 +8,7 @@ SLICE_S = 0.01
 """The time after which the clients' further work waits for a later iteration."""
 
 MAX_WOKEN = 64
-"""Number of waiting tasks that one slice wakes. Waking hundreds, only to wait again, would take as long as the slice."""
+"""Number of waiting tasks that one slice wakes. Waking hundreds, only to wait again, would take a whole slice."""
 
 
 class TimeSlices:
