@@ -227,7 +227,7 @@ class Database:
         """Call a method of this class in a thread, after the earlier calls. A cancellation waits for its end."""
         await checkpoint_if_cancelled()
         with anyio.CancelScope(shield=True):
-            result = await asyncio.get_running_loop().run_in_executor(self._thread, method, self, *arguments)
+            result: T = await asyncio.get_running_loop().run_in_executor(self._thread, method, self, *arguments)
         return result
 
     @contextmanager
