@@ -198,10 +198,11 @@ def test_an_application_behind_the_pruned_blocks_is_refused():
 def test_blocks_do_not_pile_up_in_memory_for_a_slow_application():
     lone = Lone()
     source = Lone(signatures=lone.signatures)
-    source.grow(2 * MAX_BLOCKS)
+    source.grow(3 * MAX_BLOCKS)
     lone.slow = Execute
-    for first in (1, MAX_BLOCKS + 1):
+    for first in (1, MAX_BLOCKS + 1, 2 * MAX_BLOCKS + 1):
         lone.hear(1, Status(1_000))
         lone.hear(1, Blocks(source.store.read(first)))
     assert lone.state.height == MAX_BLOCKS
-    assert lone.sent(FetchBlocks) == [FetchBlocks(1)]
+    assert lone.sent(FetchBlocks) == [FetchBlocks(1), FetchBlocks(MAX_BLOCKS + 1)]
+    assert len(lone.machine.catch_up.waiting) == MAX_BLOCKS, "one run waits for the application"

@@ -14,7 +14,7 @@ from bftkit import NotAccepted, NotReady, Overloaded, TransactionRejected
 from bftkit.apps.abci.application import AbciApplication, Submission
 from bftkit.apps.abci.rpc.arguments import RpcError
 from bftkit.apps.abci.rpc.connections import MAX_CONNECTIONS
-from bftkit.apps.replicated.node.backlog import Backlog
+from bftkit.apps.backlog import Backlog
 from bftkit.chain import Receipt
 
 MAX_WAITING = MAX_CONNECTIONS * 3 // 4

@@ -17,6 +17,7 @@ from urllib.parse import quote
 import msgspec
 from msgspec import Meta
 
+from bftkit.apps.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.client.connections import CLOSED, Connections, Request
 from bftkit.apps.replicated.client.retry import Attempt, Failure, Retry, Route
 from bftkit.apps.replicated.execution.context import ACCOUNT_NAME
@@ -26,7 +27,6 @@ from bftkit.apps.replicated.execution.results import CommandFailure, Result, val
 from bftkit.apps.replicated.model.governance import BUILT_IN_PROCEDURES
 from bftkit.apps.replicated.model.procedures import Procedure, name_in
 from bftkit.apps.replicated.model.schema import decode_schema, method_conflicts
-from bftkit.apps.replicated.node.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.node.events import EventBlock, TypedEvents
 from bftkit.apps.replicated.node.transaction import MAX_TRANSACTION_BYTES, LanePool, Transaction, sign
 from bftkit.apps.replicated.proofs.proof import Proof

@@ -8,7 +8,6 @@ Start with `application.py`, which proposes, validates, executes and commits blo
 * `block_calls.py`: which calls a block runs, and why the next one would not.
 * `founding.py`: the first accounts, and the calls that the operators skip.
 * `sender.py`: signs this node's calls, and gives each call its result.
-* `backlog.py`: how long a further call would wait.
 * `readers.py`, `events.py`: the turns of queries; the stored events and their readers.
 * `timed_read.py`: the time limit of a query, and its pauses for blocks.
 * `snapshots.py`: a stored state as the file that other nodes download.

@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 import anyio
 import msgspec
 
+from bftkit.apps.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.execution.context import ACCOUNT_NAME, Caller
 from bftkit.apps.replicated.execution.error_codes import ErrorCode, rejection
 from bftkit.apps.replicated.execution.lanes import PERIOD_MS, Call
@@ -28,7 +29,6 @@ from bftkit.apps.replicated.model.procedures import Procedure
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.application import ClassApplication
 from bftkit.apps.replicated.node.audit import Note
-from bftkit.apps.replicated.node.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.node.block_calls import command_limit, not_a_signer
 from bftkit.apps.replicated.node.call_meter import CallMeter
 from bftkit.apps.replicated.node.events import EventBlock, EventFeed, TypedEvents

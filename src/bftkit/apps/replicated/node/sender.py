@@ -23,9 +23,9 @@ from typing import Final, NamedTuple
 import anyio
 from anyio.abc import TaskGroup
 
+from bftkit.apps.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import Result
-from bftkit.apps.replicated.node.backlog import REFUSAL_S, Backlog
 from bftkit.apps.replicated.node.state import Outcome
 from bftkit.apps.replicated.node.transaction import MAX_CALLS, Transaction, command_room, sign
 from bftkit.chain import Genesis, Mempool
