@@ -125,8 +125,12 @@ class BlockParameters(WireStruct, frozen=True):
     @property
     def hash(self) -> bytes:
         """The 32-byte hash, which stands for the parameters in other hashes."""
-        empty = optional(self.empty_block_interval_ms)
-        return hash_of("parameters", self.block_interval_ms, empty, self.max_payload_bytes)
+        return _parameters_hash(self.block_interval_ms, optional(self.empty_block_interval_ms), self.max_payload_bytes)
+
+
+@lru_cache(maxsize=16)  # the state after each block has them
+def _parameters_hash(*values: object) -> bytes:
+    return hash_of("parameters", *values)
 
 
 class BlockResult(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):

@@ -3,6 +3,7 @@
 It is simpler than msgpack, so that a verifier in another language needs no library.
 """
 
+from functools import cache
 from hashlib import sha256
 from typing import Any
 
@@ -15,8 +16,15 @@ def encode(label: str, *values: Any) -> bytes:
     An integer is eight big-endian bytes. Bytes and UTF-8 strings follow their length, and the items of a tuple follow
     their number. A Struct is its fields in order.
     """
+    parts = [_encoded_label(label)]
+    _append(parts, values)
+    return b"".join(parts)
+
+
+@cache
+def _encoded_label(label: str) -> bytes:
     parts: list[bytes] = []
-    _append(parts, (f"bftkit/chain/{label}", *values))
+    _append(parts, (f"bftkit/chain/{label}",))
     return b"".join(parts)
 
 

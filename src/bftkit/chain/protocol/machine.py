@@ -138,10 +138,11 @@ class Machine(Parts):
 
     def _apply_rules(self) -> None:
         """Apply the rules. They run after each input, because its sender must pay for what they verify."""
-        application.serve_download(self)
-        if self.syncing is not None:
-            transfers.fetch_only_snapshot(self, self.syncing)
-            return
+        if self.catch_up.download is not None:
+            application.serve_download(self)
+            if self.syncing is not None:
+                transfers.fetch_only_snapshot(self, self.syncing)
+                return
         has_acted = True
         while has_acted:
             epochs.follow_abstention(self)

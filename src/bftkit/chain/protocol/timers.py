@@ -88,14 +88,15 @@ class Timers:
 
     def cancel(self, *timers: Timer) -> None:
         """Stop timers, whether or not they are running."""
-        times = self._times
-        for timer in timers:
-            if timer in times:
-                del times[timer]
+        if not self._times.keys().isdisjoint(timers):
+            for timer in timers:
+                self._times.pop(timer, None)
 
     def take_expired(self) -> list[Timer]:
         """Stop and return the timers whose time has come."""
         now = self._clock.now
+        if now < self.deadline:
+            return []
         expired = [timer for timer, at in self._times.items() if at <= now]
         for timer in expired:
             del self._times[timer]

@@ -161,7 +161,7 @@ class Driver:
                 self._outboxes.charge(peer, seconds)
         if turns.produced:
             self._measurements.on_turn(turns.machine, turns.produced, began)
-        self._perform_all(actions)
+            self._perform_all(actions)
         if not turns.is_syncing:
             self._after_turn()
             if turns.has_work:

@@ -108,6 +108,8 @@ class CatchUp:
 
     def wants(self, state: ChainState, committed: int, *, is_voting: bool) -> list[Want]:
         """List what to fetch, given the state after the last stored block and the application's height."""
+        if self._peers.highest <= state.height and not self.waiting and self.download is None:
+            return []
         fetcher = self._fetcher
         first = state.height + 1
         wants: list[Want] = []
