@@ -63,6 +63,7 @@ class Linger:
         self._arrived_at: int | None = None
         """When the certified block has arrived, unless it was fetched."""
         self._is_own = False
+        self._committed_at = self._clock.now
         self._applied_count = 0
         self._applied_bytes = 0
         self._execute_ms = 0
@@ -70,7 +71,7 @@ class Linger:
         self._gained: _Flow | None = None
         """What has arrived while this leader has waited, since the last commit."""
         self._unaided: deque[_Flow] = deque(maxlen=RECENT_BLOCKS)
-        """The last blocks without a wait."""
+        """The last blocks without a wait, each timed from the commit before it."""
         self._open_bytes: deque[int] = deque(maxlen=RECENT_BLOCKS)
         """The transactions of each of the last blocks, with those that have waited for the next."""
         self._backoff = FIRST_BACKOFF
@@ -112,6 +113,7 @@ class Linger:
             self._wait = self._wait_after(block)
         self._arrived_at = None
         self._gained = None
+        self._committed_at = self._clock.now
 
     def _wait_after(self, block: _Flow) -> _Wait | None:
         pool = self._pool
@@ -124,19 +126,19 @@ class Linger:
         return _Wait(self._clock.now, min(saved_ms, self.longest_ms // 2), pool.data_bytes, awaited_bytes)
 
     def _learn(self, block: _Flow) -> None:
+        cycle = _Flow(block.size, self._clock.now - self._committed_at)
         if self._gained is None:
-            self._unaided.append(block)
+            self._unaided.append(cycle)
             if self._is_own and self._blocks_to_skip:
                 self._blocks_to_skip -= 1
-        elif self._has_paid(self._gained, block):
+        elif self._has_paid(self._gained, block, cycle):
             self._backoff //= BACKOFF_FACTOR
         else:
             self._blocks_to_skip = self._backoff
             self._backoff = min(BACKOFF_FACTOR * self._backoff or 1, MAX_BACKOFF)
 
-    def _has_paid(self, gained: _Flow, block: _Flow) -> bool:
+    def _has_paid(self, gained: _Flow, block: _Flow, aided: _Flow) -> bool:
         """Return whether the callers have come back in a burst, and the chain has not served fewer in its time."""
         latecomers = _Flow(self._pool.data_bytes, block.took_ms)
-        aided = _Flow(block.size, gained.took_ms + block.took_ms)
         unaided = _Flow(sum(each.size for each in self._unaided), sum(each.took_ms for each in self._unaided))
         return gained.rate > MIN_BURST * latecomers.rate and aided.rate > AWAITED_SHARE * unaided.rate
