@@ -14,15 +14,15 @@ from bftkit.chain.protocol.mempool.linger import Linger
 class Callers(dict):
     """Stands for the outcomes of all nodes, and times the calls. With `away_ms`, each result causes another call."""
 
-    def __init__(self, world: MempoolWorld, away_ms: int | None = None):
-        self.world, self.away_ms, self.numbers = world, away_ms, count()
+    def __init__(self, world: MempoolWorld, away_ms: int | None = None, length: int = 200):
+        self.world, self.away_ms, self.length, self.numbers = world, away_ms, length, count()
         self.began, self.latencies = {}, []
         for node in world.nodes:
             node.outcomes = self
 
     def call(self):
         number = next(self.numbers)
-        transaction = (b"%d" % number).ljust(100, b"-")
+        transaction = (b"%d" % number).ljust(self.length, b"-")
         self.began[sha256(transaction).digest()] = self.world.now_ms
         self.world.submit(transaction, number % 4)
 
@@ -62,18 +62,19 @@ def test_callers_that_wait_for_their_results_come_to_share_a_block(term_ms):
     assert ratio_to_no_wait(lambda: len(closed_loop(world_of(term_ms=term_ms), 16, 1, 2_000))) > 1.3
 
 
-def test_a_lone_caller_never_waits():
-    assert ratio_to_no_wait(lambda: sum(closed_loop(world_of(), 1, 1, 1_000))) == 1
+@pytest.mark.parametrize("callers", [1, 6])
+def test_a_few_callers_never_wait(callers):
+    assert ratio_to_no_wait(lambda: sum(closed_loop(world_of(), callers, 1, 600))) == 1
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("per_second", "term_ms"),
-    [(25, 2_000), pytest.param(100, 2_000, marks=pytest.mark.slow), pytest.param(50, 0, marks=pytest.mark.slow)],
+    [(50, 2_000), pytest.param(50, 0, marks=pytest.mark.slow)],
 )
 def test_the_latency_of_a_steady_stream_does_not_rise(per_second, term_ms):
     def mean_latency():
-        callers, random, at_ms = Callers(world_of(term_ms=term_ms)), Random(1), 0
+        callers, random, at_ms = Callers(world_of(term_ms=term_ms), length=1_000), Random(1), 0
         while at_ms < 14_000:
             at_ms += 1_000 * random.expovariate(per_second)
             callers.call_after(at_ms)

@@ -21,6 +21,9 @@ AWAITED_SHARE = 7 / 8
 RECENT_BLOCKS = 4
 """Number of blocks from which the callers are counted and the chain is timed. Some callers are always on their way."""
 
+MIN_AWAITED_BYTES = 2_048
+"""Fewer transactions cannot show whether their callers return: a light stream has bursts by chance."""
+
 MIN_BURST = 3
 """Returning callers arrive at least this many times faster during the wait than others do during the block."""
 
@@ -30,7 +33,7 @@ FIRST_BACKOFF = 16
 BACKOFF_FACTOR = 4
 """By this factor that number grows with each further such wait, and shrinks with each that pays."""
 
-MAX_BACKOFF = 256
+MAX_BACKOFF = 1_024
 
 
 class _Flow(NamedTuple):
@@ -120,9 +123,9 @@ class Linger:
         saved_ms = block.took_ms - self._execute_ms
         has_several_callers = self._applied_count and self._applied_count + len(pool.entries) > 1
         is_too_slow = saved_ms >= self.longest_ms  # on such links no caller is back in time
-        if self._blocks_to_skip or is_too_slow or not has_several_callers:
-            return None
         awaited_bytes = int(AWAITED_SHARE * max(self._open_bytes))
+        if self._blocks_to_skip or is_too_slow or not has_several_callers or awaited_bytes < MIN_AWAITED_BYTES:
+            return None
         return _Wait(self._clock.now, min(saved_ms, self.longest_ms // 2), pool.data_bytes, awaited_bytes)
 
     def _learn(self, block: _Flow) -> None:
