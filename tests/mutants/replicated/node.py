@@ -192,7 +192,7 @@ _RULES = [
     ("a watch passes the barrier", "node.node:Node.answers", "stale=stale", "stale=True",
      node.test_a_watch_passes_the_barrier_unless_it_may_be_stale),
     ("an idle node signs at once", _SENDER + "run", "if self._expects_more() and ", "if ", _AT_ONCE),
-    ("a busy node collects calls", _SENDER + "_expects_more", "self._flights > 0", "False", _AT_ONCE),
+    ("a busy node collects calls", _SENDER + "_expects_more", "bool(self._flights)", "False", _AT_ONCE),
     ("a node waits for the callers that it has answered", _SENDER + "_expects_more", "self._answered", "0",
      sender.test_callers_that_were_answered_together_share_their_next_transaction),
     ("few transactions are in flight", _SENDER + "run", " or not self._has_room()", "",

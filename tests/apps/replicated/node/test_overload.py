@@ -28,11 +28,12 @@ def seeded(monkeypatch):
 class SlowChain:
     """Takes whole transactions in their order, and keeps its mempool closed while `is_full`."""
 
-    def __init__(self, block_s=BLOCK_S, block_calls=BLOCK_CALLS, latency_s=0):
-        self.block_s, self.block_calls, self.latency_s = block_s, block_calls, latency_s
+    def __init__(self, block_s=BLOCK_S, block_calls=BLOCK_CALLS, latency_s=0, call_s=0):
+        self.block_s, self.block_calls, self.latency_s, self.call_s = block_s, block_calls, latency_s, call_s
         self.pool, self.executed = deque(), set()
         self.pause, self.is_full = (0, 0), False
-        self.sender = Sender(Chain(Group().genesis, self, self.look_up, None, lambda: block_calls), KEYS[0], "acme")
+        chain = Chain(Group().genesis, self, self.look_up, None, lambda: block_calls, lambda _: call_s)
+        self.sender = Sender(chain, KEYS[0], "acme")
         self.outcomes = []
 
     async def submit(self, data):
@@ -52,10 +53,14 @@ class SlowChain:
         while True:
             await anyio.sleep(self.block_s)
             room = 0 if self.pause[0] <= anyio.current_time() < self.pause[1] else self.block_calls
+            block = []
             while self.pool and len(self.pool[0][0]) <= room:
-                calls, is_final = self.pool.popleft()
+                block.append(self.pool.popleft())
+                room -= len(block[-1][0])
+            if self.call_s:
+                await anyio.sleep(self.call_s * sum(len(calls) for calls, _ in block))
+            for calls, is_final in block:
                 self.executed |= {each.lane for each in calls}
-                room -= len(calls)
                 is_final.set()
 
     async def call(self, lane, timeout):
@@ -120,6 +125,28 @@ def test_a_long_latency_does_not_pass_for_a_queue(latency_s, timeout):
 
     chain.run(trickle_and_burst)
     assert {each.kind for each in chain.outcomes} == {bytes}
+
+
+def test_slow_commands_do_not_make_each_block_longer_than_the_last():
+    chain = SlowChain(block_s=0.02, block_calls=10_000, call_s=0.05)
+    kinds = chain.offer(3 * 20, seconds=30, timeout=10)
+    late_results = [each for each in chain.outcomes if each.kind is bytes and 20 <= each.ended < 30]
+    assert len(late_results) >= 0.8 * 20 * 10 and not kinds[OutcomeUnknown]
+
+
+def test_slow_blocks_with_room_take_all_calls_of_a_steady_caller():
+    chain = SlowChain(block_s=3, block_calls=10_000)
+
+    async def work():
+        await anyio.sleep(2.99)
+        await chain.call("on an idle chain", 9)
+        async with anyio.create_task_group() as callers:
+            for number in range(1_500):
+                await anyio.sleep(0.02)
+                callers.start_soon(chain.call, str(number), 9)
+
+    chain.run(work)
+    assert Counter(each.kind for each in chain.outcomes) == {bytes: 1_501}
 
 
 def test_a_caller_who_tries_again_at_once_gets_through():

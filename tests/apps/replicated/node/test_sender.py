@@ -27,7 +27,8 @@ class Script:
     def __init__(self, tasks):
         self.tasks, self.sent, self.left, self.rows, self.barriers = tasks, [], [], {}, 0
         self.outcomes: dict[bytes, object] = {}
-        self.sender = Sender(Chain(Group().genesis, self, self.look_up, self.barrier, lambda: 1 << 20), KEYS[0], "acme")
+        chain = Chain(Group().genesis, self, self.look_up, self.barrier, lambda: 1 << 20, lambda _: None)
+        self.sender = Sender(chain, KEYS[0], "acme")
 
     async def submit(self, data):
         self.sent.append([each.command for each in decode(data).calls])
@@ -62,6 +63,7 @@ class Script:
 async def scripted(linger_s=PATIENCE_S, lookup_s=PATIENCE_S):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sender, "LINGER_S", linger_s)
+        patch.setattr(sender, "MAX_LINGER_S", linger_s)
         patch.setattr(sender, "LOOKUP_S", lookup_s)
         patch.setattr(sender, "RETRY_S", 0.25)  # `wait_all_tasks_blocked` polls at 0.1 s
         async with anyio.create_task_group() as tasks:

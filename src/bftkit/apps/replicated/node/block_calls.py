@@ -1,6 +1,7 @@
 """Decide which calls a block runs, run them, and tell a mempool or a caller why the next block would not."""
 
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -71,6 +72,8 @@ class BlockCalls:
     def __init__(self, machine: TypedMachine, runner: CommandRunner, genesis: Genesis, log: FailureLog) -> None:
         self._machine, self._rows, self._governor = machine, machine.rows, machine.governor
         self._runner, self._genesis, self._log = runner, genesis, log
+        self.seconds_per_call: dict[bytes, float] = {}
+        """For each key with calls in the last block, how much of that block's time each stands for."""
 
     def run(
         self, parent: Summary, block: Block, header: BlockHeader, transactions: Sequence[Transaction], effects: Effects
@@ -79,6 +82,7 @@ class BlockCalls:
         runner = self._runner
         version, limits, results = parent.program.version, parent.charter.limits, list[Result]()
         lanes, seconds, running = Lanes(self._rows, parent.time_ms, limits), dict[Caller, float](), list[str]()
+        times_by_key = defaultdict[bytes, list[float]](list)
 
         def calls() -> Iterator[tuple[Caller, bytes]]:
             for index, transaction in enumerate(transactions):
@@ -110,7 +114,9 @@ class BlockCalls:
                         if not isinstance(results[-1], bytes) or len(results[-1]) <= SHORT_RESULT_BYTES:
                             short.append(results[-1])
                         results[-1] = b""
-                    seconds[caller], running[:] = seconds.get(caller, 0) + time.monotonic() - started, []
+                    took_s = time.monotonic() - started
+                    times_by_key[transaction.key].append(took_s)
+                    seconds[caller], running[:] = seconds.get(caller, 0) + took_s, []
                 effects.unapplied += [] if is_applied else [index]
                 if len(short) == len(transaction.calls):
                     effects.results[transaction] = short
@@ -125,6 +131,11 @@ class BlockCalls:
                 f'the class, start all nodes with skip=["{block.height}/{name}"].'
             )
             raise
+        # The nodes share a block's time. But however long the others' calls take, a node keeps an equal share.
+        total_s, nodes = sum(seconds.values()), len(parent.charter.validators)
+        self.seconds_per_call.clear()
+        for key, times in times_by_key.items():
+            self.seconds_per_call[key] = min(total_s, nodes * sum(times)) / len(times)
         if seconds and seconds[slowest := max(seconds, key=seconds.__getitem__)] >= SLOW_BLOCK_S:
             self._log.note_trouble("slow", f"the calls of {str(slowest)!r} took {seconds[slowest]:.1f} s in one block")
         if runner.emitted.events:

@@ -582,6 +582,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             self._outcomes,
             validator.barrier,
             lambda: self.limits.max_calls_per_block,
+            state.calls.seconds_per_call.get,
         )
         self._relayer = Sender(replace(chain, outcomes=partial(self._outcomes, is_relayed=True)), self._call_key, "")
         try:

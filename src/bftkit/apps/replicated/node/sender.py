@@ -9,7 +9,8 @@ can still run is sent again. It keeps its lane and its number, so it runs at mos
 it.
 
 Under overload, a call that would get no result in time is refused when it arrives, or else instead of being sent
-(`backlog.py`). The chain then works only for callers that are still waiting.
+(`backlog.py`). The chain then works only for callers that are still waiting. For that, the calls must queue here: a
+node sends no more than the next blocks take, and than the class can execute in a part of the callers' timeout.
 """
 
 import logging
@@ -23,7 +24,7 @@ from typing import Final, NamedTuple
 import anyio
 from anyio.abc import TaskGroup
 
-from bftkit.apps.backlog import REFUSAL_S, Backlog
+from bftkit.apps.backlog import PATIENCE, REFUSAL_S, Backlog
 from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.results import Result
 from bftkit.apps.replicated.node.state import Outcome
@@ -34,7 +35,10 @@ from bftkit.errors import NotAccepted, NotReady, OutcomeUnknown, Overloaded, Tra
 from bftkit.signatures import SigningKey
 
 LINGER_S: Final = 0.005
-"""How long a node collects calls for one transaction at most, in seconds."""
+"""How long a node collects calls for one transaction while its earlier ones are new, in seconds."""
+
+MAX_LINGER_S: Final = 0.25
+"""That time grows to this one, as a quarter of the oldest one's age, so that a slow block leaves no call behind."""
 
 RETRY_S: Final = 0.1
 """The pause after the mempool has dropped a transaction, or the key has failed, in seconds."""
@@ -45,12 +49,15 @@ LOOKUP_S: Final = 0.25
 TIMER_S: Final = 0.01
 """The time within which the timeouts of calls expire together, in seconds."""
 
-MAX_FLIGHTS: Final = 8
+MAX_FLIGHTS: Final = 64
 BATCH_BYTES: Final = 1 << 17
 """The number of this node's transactions in the mempool, and the size from which one takes no further call."""
 
 BLOCKS_IN_FLIGHT: Final = 2
 """For how many blocks the node's transactions in the mempool may have calls, for each unit of the depth."""
+
+EXECUTION_SHARE: Final = 0.2
+"""The part of a call's timeout that the execution of the calls in flight may take."""
 
 REPORT_INTERVAL_S: Final = 10
 """Minimum time between two warnings about the key."""
@@ -98,6 +105,8 @@ class Chain:
     barrier: Callable[[], Awaitable[object]]
     max_calls: Callable[[], int]
     """Returns the account's quota for one block."""
+    seconds_per_call: Callable[[bytes], float | None]
+    """Returns how long the last block has taken for each call of a key, if it had any."""
 
 
 class Sender:
@@ -114,12 +123,15 @@ class Sender:
         self._waiters: dict[_Waiter, None] = {}
         self._queue: dict[_Waiter, None] = {}
         """The waiters whose calls are in no transaction, in the order of their arrival."""
-        self._flights, self._has_news, self._is_closed = 0, anyio.Event(), False
+        self._flights: dict[_Waiter, float] = {}
+        """When each transaction that has not ended was sent, by its first call."""
+        self._has_news, self._is_closed = anyio.Event(), False
         self._has_batch = anyio.Event()
         self._alarm: anyio.CancelScope | None = None
         """Has the earliest deadline of the waiters. That is cheaper than a timer for each."""
         self._backlog = Backlog()
         self._calls_in_flight = 0
+        self._seconds_per_call = 0.0
         self._answered = 0
         """The number of calls that have ended since the last signature. Their callers will probably call again."""
 
@@ -230,7 +242,7 @@ class Sender:
                 await self._has_news.wait()
             if self._expects_more() and len(self._queue) < self._most_calls():
                 self._has_batch = anyio.Event()
-                with anyio.move_on_after(LINGER_S):
+                with anyio.move_on_after(self._linger_s()):
                     await self._has_batch.wait()
             self._refuse_late_calls()
             if not (waiters := self._next_batch()):
@@ -253,7 +265,7 @@ class Sender:
             for waiter in waiters:
                 waiter.is_sent = True
                 self._queue.pop(waiter, None)
-            self._flights += 1
+            self._flights[waiters[0]] = anyio.current_time()
             self._calls_in_flight += len(waiters)
             self._answered = 0
             tasks.start_soon(self._fly, data, transaction, waiters)
@@ -273,10 +285,22 @@ class Sender:
     def _has_room(self) -> bool:
         """Return whether to send a further transaction. A call that is still in the queue can be refused."""
         useful = BLOCKS_IN_FLIGHT * self._chain.genesis.depth * self._chain.max_calls()
-        return self._flights < MAX_FLIGHTS and self._calls_in_flight < useful
+        return len(self._flights) < MAX_FLIGHTS and self._calls_in_flight < min(useful, self._affordable_calls())
+
+    def _affordable_calls(self) -> float:
+        """Return how many calls may be in flight. With slow commands, each block would be longer than the last."""
+        first = next(iter(self._queue), None)
+        if first is None or not self._seconds_per_call:
+            return math.inf
+        return max(1, EXECUTION_SHARE * first.timeout / self._seconds_per_call)
+
+    def _linger_s(self) -> float:
+        now = anyio.current_time()
+        age_s = now - next(iter(self._flights.values()), now)
+        return max(LINGER_S, min(age_s / 4, MAX_LINGER_S))
 
     def _expects_more(self) -> bool:
-        return self._flights > 0 or len(self._queue) < self._answered
+        return bool(self._flights) or len(self._queue) < self._answered
 
     def _notify(self) -> None:
         self._has_news.set()
@@ -291,14 +315,18 @@ class Sender:
         return await anyio.to_thread.run_sync(signing, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
 
     def _most_calls(self) -> int:
-        return min(MAX_CALLS, self._chain.max_calls()) if self._account else 1
+        if not self._account:
+            return 1
+        return math.ceil(min(MAX_CALLS, self._chain.max_calls(), self._affordable_calls() / BLOCKS_IN_FLIGHT))
 
     def _refuse_late_calls(self) -> None:
         """End the first calls in the queue that have never been sent, and whose results would come too late."""
         now = anyio.current_time()
         late = []
+        all_calls_s = self._seconds_per_call * (self._calls_in_flight + len(self._queue))
         for waiter in self._queue:
-            wait_s = self._backlog.wait_s(self._calls_in_flight, waiter.timeout)
+            execution_s = min(all_calls_s, EXECUTION_SHARE * waiter.timeout) / PATIENCE
+            wait_s = max(execution_s, self._backlog.wait_s(self._calls_in_flight, waiter.timeout))
             if waiter.is_sent or now + wait_s <= waiter.deadline or not wait_s:
                 break
             late.append(waiter)
@@ -324,7 +352,7 @@ class Sender:
             if again := [each for each in waiters if each.outcome is None]:
                 await anyio.sleep(RETRY_S)
                 self._queue |= dict.fromkeys(each for each in again if each in self._waiters)
-        self._flights -= 1
+        del self._flights[waiters[0]]
         self._calls_in_flight -= len(waiters)
         self._notify()
 
@@ -333,6 +361,8 @@ class Sender:
             waiter.was_admitted |= delivery.overload is None
             waiter.is_sent = waiter.was_admitted
         self._answer(zip(waiters, delivery.outcomes, strict=True))
+        if (seconds := self._chain.seconds_per_call(self._key.public_key)) is not None:
+            self._seconds_per_call = max(seconds, self._seconds_per_call / 2)  # quick and slow commands may alternate
         if delivery.needed_block and (answered := [each for each in waiters if each.outcome is not None]):
             self._backlog.on_answered(len(answered), answered[0].arrived_at, anyio.current_time())
 
