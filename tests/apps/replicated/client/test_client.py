@@ -15,6 +15,7 @@ import anyio
 import pytest
 
 from bftkit import Client, Cluster, Replicated, SigningKey, command, query
+from bftkit.apps.backlog import Backlog
 from bftkit.apps.replicated import BlockingClient, Call, Caller, Change, ErrorCode, Governance, Limits, encode_call
 from bftkit.apps.replicated.batteries import Lock, Locks
 from bftkit.apps.replicated.client import async_http, blocking_http, retry
@@ -29,6 +30,7 @@ from bftkit.errors import (
     ClientError,
     CommandFailed,
     ConfigurationError,
+    NotAccepted,
     NotReady,
     OutcomeUnknown,
     QuotaExceeded,
@@ -485,12 +487,30 @@ def test_by_default_a_client_fits_its_token_and_can_fill_a_block():
     assert Limits().max_calls_per_block < async_http.MAX_SLOW_REQUESTS < DEFAULT_CONNECTIONS // 2
 
 
-@pytest.mark.parametrize(("slow_s", "slots"), [(0, 5), (math.inf, 2)])
-async def test_only_slow_responses_raise_the_number_of_open_requests(monkeypatch, slow_s, slots):
+@pytest.mark.parametrize(("slow_s", "is_command", "slots"), [(0, True, 5), (math.inf, True, 2), (0, False, 2)])
+async def test_only_slow_commands_raise_the_number_of_open_requests(monkeypatch, slow_s, is_command, slots):
     for name, value in {"MAX_REQUESTS": 2, "MAX_SLOW_REQUESTS": 5, "SLOW_S": slow_s}.items():
         monkeypatch.setattr(async_http, name, value)
     async with served(nodes=1) as chain, Client(chain.urls, chain.token) as client:
         async with anyio.create_task_group() as tasks:
             for _ in range(12):
-                tasks.start_soon(client.within(PATIENCE_S).call, Market.who)
+                tasks.start_soon(
+                    client.within(PATIENCE_S).call, *([Market.who] if is_command else [Market.balance, "eve"])
+                )
         assert [each._value for each in client._parts()[0]._slots.values()] == [slots]
+
+
+async def test_a_client_refuses_a_read_behind_its_own_queue_of_reads(monkeypatch):
+    async def ask():
+        try:
+            answers.append(await client.query(encode_call(Market.balance, "eve"), timeout=PATIENCE_S))
+        except NotAccepted as error:
+            refusals.append(str(error))
+
+    answers, refusals = [], []
+    async with served(nodes=1) as chain, Client(chain.urls, chain.token) as client:
+        monkeypatch.setattr(Backlog, "wait_s", lambda _, ahead, timeout: ahead * timeout / 2)
+        async with anyio.create_task_group() as tasks:
+            for _ in range(5):
+                tasks.start_soon(ask)
+    assert len(answers) == 2 and ["was not sent" in each for each in refusals] == [True] * 3

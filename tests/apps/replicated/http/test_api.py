@@ -306,3 +306,13 @@ async def test_a_transaction_is_refused_only_if_all_its_calls_are():
         assert await node.within(PATIENCE_S).call(Market.balance, "al") == 5
         response = await site.post("/transactions", signed_for_account(node, key, early))
         assert code_of(response) == (400, "transaction_rejected")
+
+
+async def test_a_query_waits_only_as_long_as_its_caller(monkeypatch):
+    timeouts = []
+    async with running(timeout_s=600) as site:
+        ask = site.node.query
+        monkeypatch.setattr(site.node, "query", lambda *a, **k: timeouts.append(k["timeout"]) or ask(*a, **k))
+        for headers in ({}, {"Bftkit-Timeout": "400000"}, {"Bftkit-Timeout": "900000"}):
+            await site.call("balance", None, headers, name="eve")
+    assert timeouts == [300, 400, 600]

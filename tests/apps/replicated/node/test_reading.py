@@ -11,12 +11,13 @@ import anyio
 import pytest
 
 from bftkit import CommandFailed, NotReady, Replicated, Table, command, query
+from bftkit.apps import backlog
 from bftkit.apps.replicated import Call, EventBlock, encode_call
 from bftkit.apps.replicated.node import events, readers as readers_module, state, timed_read
 from bftkit.apps.replicated.node.events import EventFeed
 from bftkit.apps.replicated.node.readers import Readers
 from bftkit.apps.replicated.node.transaction import decode_payload
-from bftkit.errors import BlockPruned, StateDamaged
+from bftkit.errors import BlockPruned, NotAccepted, StateDamaged
 from tests.apps.replicated.node.blocks import WRITE, Blocks
 from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call
 from tests.apps.replicated.state.states import reachable
@@ -261,6 +262,68 @@ async def test_a_node_commits_and_answers_other_names_during_a_long_query(monkey
 
 
 @pytest.mark.anyio
+@pytest.mark.parametrize(("names", "other", "starts"), [("abcd", "e", 5), ("a", "a", 1)])
+async def test_long_queries_leave_room_for_a_short_one_and_all_end(monkeypatch, caplog, names, other, starts):
+    async def wait(name):
+        answers.append(await node.query(encode_call(Slow.wait_for_end), timeout=PATIENCE_S, name=name))
+
+    monkeypatch.setattr(timed_read, "QUERY_LIMIT_S", PATIENCE_S)
+    monkeypatch.setattr(state, "QUERY_LIFETIME_S", PATIENCE_S)
+    monkeypatch.setattr(readers_module, "SHORT_TURNS", 2)
+    answers = []
+    async with Group(1).node(0, Slow()) as node, anyio.create_task_group() as tasks:
+        for name in names:
+            tasks.start_soon(wait, name)
+        while len(runs) < len(names):
+            await anyio.sleep(0.001)
+        assert (await node.query(encode_call(Slow.counted), timeout=PATIENCE_S, name=other), answers) == (b"\x00", [])
+        runs.append("end")
+    assert (len(answers), runs.count("wait")) == (len(names), starts) and "Interrupted" not in caplog.text
+    assert node._readers._places.value == readers_module.MAX_READERS - 1
+
+
+@pytest.mark.anyio
+async def test_a_name_with_two_reads_gets_no_more_turns_than_another():
+    def read(name):
+        while len(runs) < 20:
+            if runs or sum(map(len, readers._line.values())) == 3:
+                runs.append(name)
+            readers_module.give_way.get()()
+            time.sleep(0.001)
+
+    readers = Readers(threading.RLock())
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(readers.supervise)
+        async with anyio.create_task_group() as reads:
+            for name in "aab":
+                reads.start_soon(readers.run, name, partial(read, name))
+        tasks.cancel_scope.cancel()
+    assert runs.count("a") == runs.count("b") == 10
+
+
+@pytest.mark.anyio
+async def test_a_query_never_runs_after_its_timeout_and_is_refused_if_its_name_has_a_backlog(monkeypatch):
+    async with Group(1).node(0, Slow()) as node:
+        await call(node, Diary.write, "a")
+        ask, readers = partial(node.query, encode_call(Slow.counted), stale=True), node._readers
+        runs.clear()
+        monkeypatch.setattr(backlog.Backlog, "on_answered", lambda *_: runs.append("measured"))
+        readers._threads.total_tokens = 1
+        async with anyio.create_task_group() as tasks, readers._threads:
+            for _ in range(3):
+                tasks.start_soon(partial(ask, timeout=PATIENCE_S))
+            while not readers._reads or readers._queues[""].backlog._calls < 3:
+                await anyio.sleep(0.001)
+            with pytest.raises(NotReady):
+                await ask(timeout=0.05)
+            monkeypatch.setattr(backlog.Backlog, "wait_s", lambda _, ahead, timeout: ahead * timeout)
+            with pytest.raises(NotAccepted, match="overloaded"):
+                await ask(timeout=PATIENCE_S)
+            tasks.start_soon(partial(ask, timeout=PATIENCE_S, name="eve"))
+        assert runs.count("counted") == runs.count("measured") == 4
+
+
+@pytest.mark.anyio
 async def test_each_read_is_followed_by_a_pause_of_its_length():
     readers, reads, pauses = Readers(threading.RLock()), [], []
     with pytest.MonkeyPatch.context() as patch:
@@ -284,7 +347,7 @@ async def test_readers_take_turns_by_name_and_get_half_of_the_time():
             tasks.start_soon(readers.run, name, lambda name=name: read(name))
         await anyio.wait_all_tasks_blocked()
     assert [name for name, _ in starts].index("a") <= 1 and starts[-1][1] - starts[0][1] > 4 * 0.04 - 0.01
-    assert not readers._locks
+    assert not readers._queues and not readers._reads
 
 
 @pytest.mark.anyio

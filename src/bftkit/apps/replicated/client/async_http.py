@@ -33,7 +33,8 @@ class _Slots(asyncio.Semaphore):
     """Limits the requests to one node, each of which needs a connection.
 
     Few connections are cheaper than many, and they keep a quick chain busy. On a slow chain they would limit the rate
-    of calls, so each slow response for which other requests have waited adds a slot.
+    of commands, so each slow result for which other requests have waited adds a slot. A slow read adds none, because it
+    may show that the node is busy.
     """
 
     def __init__(self) -> None:
@@ -41,7 +42,7 @@ class _Slots(asyncio.Semaphore):
         self._count = MAX_REQUESTS
 
     def on_response(self, seconds: float) -> None:
-        """Note how long a successful request has taken. It still has its slot."""
+        """Note how long a successful command has taken. It still has its slot."""
         if seconds >= SLOW_S and self.locked() and self._count < MAX_SLOW_REQUESTS:
             with suppress(ConfigurationError):  # the program needs files too
                 require_file_descriptors(self._count + 1)
@@ -92,7 +93,7 @@ class AsyncConnections:
                         body += part
                         if len(body) > MAX_RESPONSE_BYTES:
                             return TOO_LONG
-                if response.status == 200:
+                if response.status == 200 and request.is_command:
                     slots.on_response(clock() - sent_at)
         except (aiohttp.ClientError, OSError) as error:
             return _failure(error) if has_slot else NO_SLOT

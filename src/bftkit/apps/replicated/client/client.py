@@ -8,7 +8,7 @@ import re
 import ssl
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import cache, partial
 from typing import Annotated, Any, Final, Self
@@ -113,8 +113,8 @@ class Client(TypedProofs, TypedEvents):
         """The methods that match the chain's schema, each with the time at which it is compared again."""
         self._open: tuple[int, Connections, LanePool] | None = None
         """The connections and the lanes, with the process that owns them."""
-        self._backlogs: dict[int, Backlog] = defaultdict(Backlog)
-        """The open commands of each process."""
+        self._backlogs: dict[tuple[int, str], Backlog] = defaultdict(Backlog)
+        """The open commands and the open reads of each process."""
 
     def __repr__(self) -> str:
         return f"<Client of {', '.join(self._route.urls)}>"
@@ -200,30 +200,25 @@ class Client(TypedProofs, TypedEvents):
         return value_of(await self._order(call, timeout, is_repeat=True))
 
     async def _order(self, call: Call, timeout: float, *, is_repeat: bool) -> Result:
-        """Refuse a call if this client's own queue is too long. No node sees the calls that wait in it."""
-        backlog = self._backlogs[os.getpid()]
-        arrived_at = time.monotonic()
         try:
-            with backlog.admitted(timeout):
-                result = await self._send(call, timeout, is_repeat=is_repeat)
+            return await self._queued("commands", partial(self._send, call, timeout, is_repeat=is_repeat), timeout)
         except NotAccepted as error:
-            await self._parts()[0].sleep(REFUSAL_S)
             if is_repeat:
                 raise OutcomeUnknown(f"an earlier attempt may have run, but this one has not: {error}", call) from error
             raise
-        backlog.on_answered(1, arrived_at, time.monotonic())
-        return result
 
     async def _send(self, call: Call, timeout: float, *, is_repeat: bool) -> Result:
         path = _path("calls", call.command, ErrorCode.COMMAND_TOO_LARGE)
         retry = Retry(self._route, time.monotonic(), timeout, call, is_repeat=is_repeat)
         if (key := self._key) is None:
             lane = ("Idempotency-Key", call.lane), ("Bftkit-Number", str(call.number))
-            request = Request(path, call.command, (*lane, ("Bftkit-Expires", str(call.expires_ms))))
+            request = Request(path, call.command, (*lane, ("Bftkit-Expires", str(call.expires_ms))), is_command=True)
             result = await self._exchange(retry, lambda: request, _decode_result)
         else:
             transaction = Transaction(key.public_key, self._account, (call,))
-            signed = cache(lambda: Request("/transactions", sign(transaction, key, self._genesis_hash)))
+            signed = cache(
+                lambda: Request("/transactions", sign(transaction, key, self._genesis_hash), is_command=True)
+            )
             (result,) = await self._exchange(retry, signed, _decode_results)
         # A node refuses a long command without looking at its lane, and governance may have lowered the limit.
         if retry.is_in_doubt and isinstance(result, CommandFailure) and result.code == ErrorCode.COMMAND_TOO_LARGE:
@@ -245,10 +240,12 @@ class Client(TypedProofs, TypedEvents):
 
         Raises:
             Rejected, CommandFailed, ConfigurationError: As for `submit`.
-            NotReady: No node has answered in time.
+            NotReady: No node has answered in time. If all nodes are overloaded, this is raised at once.
         """
         path = _path("calls", request, ErrorCode.QUERY_TOO_LARGE) + ("?stale=true" if stale else "")
-        return value_of(await self._read(Request(path, request), _decode_result, timeout))
+        return value_of(
+            await self._queued("reads", partial(self._read, Request(path, request), _decode_result, timeout), timeout)
+        )
 
     async def prove(self, request: ProofRequest, *, timeout: float = 5.0) -> Proof:
         """Get a proof from a node, with the errors of `query`.
@@ -262,7 +259,8 @@ class Client(TypedProofs, TypedEvents):
         """
         if request.lane and request.caller is None and self._key is not None:
             request = msgspec.structs.replace(request, caller=(self._account or self._key.public_key.hex(), ""))
-        return await self._read(Request("/proofs", msgspec.msgpack.encode(request)), _decode_proof, timeout)
+        read = partial(self._read, Request("/proofs", msgspec.msgpack.encode(request)), _decode_proof, timeout)
+        return await self._queued("reads", read, timeout)
 
     async def status(self, *, timeout: float = 5.0) -> dict[str, Any]:
         """Get the status of one node, with the errors of `query`.
@@ -326,6 +324,19 @@ class Client(TypedProofs, TypedEvents):
             self._compared[procedure] = time.monotonic() + SCHEMA_AGE_S
 
     # --- Attempts ----------------------------------------------------------------------------------------------------
+
+    async def _queued[T](self, kind: str, send: Callable[[], Awaitable[T]], timeout: float) -> T:
+        """Refuse a call if this client's own queue of that kind is too long. No node sees the calls that wait in it."""
+        backlog = self._backlogs[os.getpid(), kind]
+        arrived_at = time.monotonic()
+        try:
+            with backlog.admitted(timeout):
+                result = await send()
+        except NotAccepted:
+            await self._parts()[0].sleep(REFUSAL_S)
+            raise
+        backlog.on_answered(1, arrived_at, time.monotonic())
+        return result
 
     async def _read[T](self, request: Request, decode: Callable[[bytes], T], timeout: float) -> T:
         return await self._exchange(Retry(self._route, time.monotonic(), timeout), lambda: request, decode)

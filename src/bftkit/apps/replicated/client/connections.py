@@ -26,6 +26,7 @@ class Request(NamedTuple):
     path: str
     body: bytes | None = None
     headers: tuple[tuple[str, str], ...] = ()
+    is_command: bool = False
 
     def headers_within(self, timeout_s: float) -> dict[str, str]:
         """Return the headers of an attempt. The node's answer must come a little before the attempt ends."""

@@ -204,7 +204,8 @@ class Api:
         result: Result
         try:
             if procedure.is_query:
-                result = await self._node.query(data, timeout=self._config.timeout_s, stale=stale, name=user.title)
+                timeout = self._timeout_of(request, is_read=True)
+                result = await self._node.query(data, timeout=timeout, stale=stale, name=user.title)
             else:
                 result = await self._submit(request, user, data)
         except (Rejected, CommandFailed) as error:
@@ -217,10 +218,10 @@ class Api:
         body = await self.users.convert(user, len(result), partial(result_json, procedure, result))
         return Response(body, JSON)
 
-    def _timeout_of(self, request: Request) -> float:
-        """Return how long a command may wait. Its result is of no use once the caller has given up."""
+    def _timeout_of(self, request: Request, *, is_read: bool = False) -> float:
+        """Return how long a call may wait. Its result is of no use once the caller has given up."""
         if (text := _header(request, "Bftkit-Timeout")) is None:
-            return self._config.timeout_s
+            return self._config.timeout_s / (2 if is_read else 1)  # as with the defaults of `Node` and `Client`
         return min(self._config.timeout_s, _number("Bftkit-Timeout", text, 0) / 1_000)
 
     async def _submit(self, request: Request, user: User, command: bytes) -> bytes:
@@ -286,7 +287,7 @@ class Api:
             if not user.name:
                 raise Problem(ProblemCode.MALFORMED, "without a token, a request for a lane must name its `caller`")
             asked = msgspec.structs.replace(asked, caller=(self._node.account, user.name))
-        proof = await self._node.prove(asked, timeout=self._config.timeout_s, name=user.title)
+        proof = await self._node.prove(asked, timeout=self._timeout_of(request, is_read=True), name=user.title)
         if _wants_msgpack(request):
             return Response(proof.encode(), MSGPACK)
         document = {"height": proof.header.height, "proof": proof.encode().hex()}

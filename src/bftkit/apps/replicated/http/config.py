@@ -27,7 +27,8 @@ class HttpConfig:
         tls_key: The path of its unencrypted private key, unless the key is in the file of the chain.
         tls_client_ca: The path of the authorities of which each client must show a certificate. The token still names
             the caller.
-        timeout_s: How long a request waits for the chain, in seconds.
+        timeout_s: How long a request waits for the chain, in seconds. A query or a proof without the header
+            `Bftkit-Timeout` waits half as long.
         max_connections: Maximum number of connections. The process must be allowed three times as many open
             files. By default, it is 8,192, halved until the process's hard limit allows it.
         max_requests: Maximum number of one token's unanswered requests and open WebSockets. Callers without a token

@@ -364,7 +364,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
 
         Args:
             request: The result of `encode_call`.
-            timeout: Maximum time to wait for the other nodes, in seconds.
+            timeout: Maximum time until the query begins, in seconds. It may then run for longer.
             stale: Whether to skip the barrier, so that the answer may be out of date.
             name: Who asks. Different names take turns, so that the queries of one cannot hold up the others.
 
@@ -375,12 +375,14 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
             Rejected: The query has refused the call, or the request or the answer is too long.
             CommandFailed: The query has raised another exception.
             NoQuorum: This is a full node that too few validators admit, so it serves only stale reads.
-            NotReady: The timeout has expired, the query was interrupted, or the node is not running.
+            NotReady: The timeout has expired, the query was interrupted, or the node is not running. A node that is
+                overloaded with this name's reads raises it at once.
         """
         self._require_short(request, ErrorCode.QUERY_TOO_LARGE)
         with self._meter.measure("query", request):
+            deadline = anyio.current_time() + timeout
             await self._catch_up(timeout, stale=stale)
-            return await self._read(request, name)
+            return await self._read(request, name, deadline - anyio.current_time())
 
     async def answers(self, request: bytes, *, stale: bool = False, name: str = "") -> AsyncGenerator[bytes]:
         """Follow an encoded query, with the errors of `query`. The node runs equal queries once for each block.
@@ -424,12 +426,13 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
 
         Raises:
             NoQuorum: As for `query`.
-            NotReady: The timeout has expired, or the node is not running.
+            NotReady: The timeout has expired, or the node is overloaded or not running.
         """
         read = partial(self._state.paths, request, Caller(self.account or self._call_key.public_key.hex(), name))
-        with anyio.move_on_after(timeout):
+        with anyio.move_on_after(timeout) as limit:
             await self._catch_up(math.inf, stale=request.stale)
-            return await self._prover.prove(partial(self._readers.run, name, read), request.since)
+            left_s = limit.deadline - anyio.current_time()
+            return await self._prover.prove(partial(self._readers.run, name, read, left_s), request.since)
         raise NotReady(f"no proof within {timeout:g} s: no quorum has confirmed this node's state, or the node is busy")
 
     async def event_blocks(self, after: int | None = None) -> AsyncGenerator[EventBlock]:
@@ -556,9 +559,9 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                 raise NotReady("the query has no answer: the node has stopped", is_final=True) from None
         raise NotReady(f"the query has no answer: no quorum has confirmed this node's state within {timeout:g} s")
 
-    async def _read(self, request: bytes, name: str = "") -> bytes:
+    async def _read(self, request: bytes, name: str = "", timeout: float = math.inf) -> bytes:
         try:
-            return await self._readers.run(name, partial(self._state.query, request))
+            return await self._readers.run(name, partial(self._state.query, request), timeout)
         finally:
             if self._state.has_garbage:  # the nodes that were spared for a long query
                 self._announce_duties()
@@ -599,6 +602,7 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                     for each in (sender, confirmer):
                         tasks.start_soon(each.run, tasks)
                     tasks.start_soon(self._confirm_changes, confirmer, self._key.public_key)
+                    tasks.start_soon(self._readers.supervise)
                     for task in (self._follow_blocks, self._wake_for_timers, self._write_state, self._collect_garbage):
                         tasks.start_soon(task)
                     try:

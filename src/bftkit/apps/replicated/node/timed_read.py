@@ -12,6 +12,7 @@ from typing import Final
 
 from bftkit.apps.replicated.model.transaction import ObjectState, nest
 from bftkit.apps.replicated.node.readers import give_way
+from bftkit.apps.replicated.state.rows import StateFailure
 from bftkit.apps.replicated.state.store import StateStore
 from bftkit.apps.replicated.state.tree import Tree
 from bftkit.errors import ApplicationError, NotReady
@@ -77,7 +78,10 @@ class TimedRead:
             if self._pin is not None:
                 self._objects.rows.application = self._current
                 self._pin.close()
-        raise NotReady(f"the node has interrupted the class {self._why}", is_final=self._is_late)
+        raise self._interruption()
+
+    def _interruption(self) -> NotReady:
+        return NotReady(f"the node has interrupted the class {self._why}", is_final=self._is_late)
 
     def _on_access(self, _key: bytes, _size: int) -> None:
         if not self._why and time.monotonic() - self._began_at > SLICE_S:
@@ -100,9 +104,10 @@ class TimedRead:
         generation = rows.generation
         with self._objects.suspended():
             rows.application = self._current
-            is_awaited = give_way()
+            may_continue = give_way()
             self._current, rows.application = rows.application, self._own
         if rows.generation != generation or rows.failure is not None:
             self._why = "for an upgrade, a snapshot or a stop"
-        elif not is_awaited:
-            self._why = "because its caller has left"
+        elif not may_continue:
+            self._why = "because its caller has left, or until a thread is free"
+            raise StateFailure(self._interruption())  # the class is not at fault, so nothing is logged
