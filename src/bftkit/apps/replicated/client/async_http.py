@@ -33,7 +33,8 @@ class _Slots(asyncio.Semaphore):
     """Limits the requests to one node, each of which needs a connection.
 
     Few connections are cheaper than many, and they keep a quick chain busy. On a slow chain they would limit the rate
-    of calls, so each slow response for which other requests have waited adds a slot.
+    of commands, so a slow result for which other requests have waited adds a slot for each `SLOW_S` that it has taken.
+    A slow read adds none, because it may show that the node is busy.
     """
 
     def __init__(self) -> None:
@@ -41,9 +42,11 @@ class _Slots(asyncio.Semaphore):
         self._count = MAX_REQUESTS
 
     def on_response(self, seconds: float) -> None:
-        """Note how long a successful request has taken. It still has its slot."""
-        if seconds >= SLOW_S and self.locked() and self._count < MAX_SLOW_REQUESTS:
-            with suppress(ConfigurationError):  # the program needs files too
+        """Note how long a successful command has taken. It still has its slot."""
+        if seconds < SLOW_S or not self.locked():
+            return
+        with suppress(ConfigurationError):  # the program needs files too
+            for _ in range(min(int(seconds / SLOW_S), MAX_SLOW_REQUESTS - self._count)):
                 require_file_descriptors(self._count + 1)
                 self._count += 1
                 self.release()
@@ -92,7 +95,7 @@ class AsyncConnections:
                         body += part
                         if len(body) > MAX_RESPONSE_BYTES:
                             return TOO_LONG
-                if response.status == 200:
+                if response.status == 200 and request.is_command:
                     slots.on_response(clock() - sent_at)
         except (aiohttp.ClientError, OSError) as error:
             return _failure(error) if has_slot else NO_SLOT
