@@ -5,12 +5,11 @@ from collections import Counter, deque
 from functools import partial
 from types import SimpleNamespace
 
-import anyio
 import pytest
 
 from bftkit.apps.abci import application
 from bftkit.apps.abci.messages import TxResult
-from bftkit.apps.abci.rpc import broadcasts, methods
+from bftkit.apps.abci.rpc import broadcasts, connections, methods
 from bftkit.apps.abci.rpc.arguments import RpcError
 from bftkit.chain import Mempool
 from tests.apps.abci.parts import hold, members, until
@@ -38,9 +37,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 class SlowChain:
     """An application whose mempool admits everything, and whose blocks take a few transactions each second."""
 
-    def __init__(self):
+    def __init__(self, max_connections=500):
         self.mempool, self.submissions, self.pool, self.submitted = self, {}, deque(), set()
-        self.broadcasts, self.outcomes = broadcasts.Broadcasts(self), {}
+        self.broadcasts, self.outcomes = broadcasts.Broadcasts(self, max_connections), {}
 
     async def submit(self, tx):
         self.submitted.add(tx)
@@ -84,20 +83,38 @@ def test_an_overloaded_chain_works_for_callers_that_get_their_results(load, monk
     asyncio.run(run(), loop_factory=VirtualLoop)
 
 
+@pytest.mark.parametrize(("max_connections", "served"), [(connections.MAX_CONNECTIONS, 1_000), (800, 600)])
+def test_calls_that_wait_for_a_block_leave_room_for_the_quick_ones(max_connections, served):
+    async def run():
+        chain = SlowChain(max_connections)
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(1_000):
+                tasks.create_task(chain.call(b"%d" % number))
+            await asyncio.sleep(1)
+            assert (await chain.broadcasts.check(b"quick", TIMEOUT_S)).checked.code == 0
+            for each in chain.pool:
+                each.set()
+        assert Counter(chain.outcomes.values()) == Counter({"result": served, "mempool is full": 1_000 - served})
+
+    asyncio.run(run(), loop_factory=VirtualLoop)
+
+
+@pytest.mark.parametrize("method", ["check", "queue"])
+def test_calls_that_wait_for_the_mempool_leave_connections_for_reads(method):
+    async def run():
+        chain = SlowChain(16)
+        chain.submit = lambda _: asyncio.Event().wait()
+        for _ in range(2):  # the first calls give their places back
+            calls = [getattr(chain.broadcasts, method)(b"%d" % number, TIMEOUT_S) for number in range(20)]
+            errors = await asyncio.gather(*calls, return_exceptions=True)
+            assert sum("14 calls are waiting" in str(each) for each in errors) == 6
+
+    asyncio.run(run(), loop_factory=VirtualLoop)
+
+
 @pytest.mark.anyio
 @pytest.mark.network
 class TestWithANode:
-    async def test_waiting_calls_leave_connections_for_refusals(self, node, monkeypatch):
-        monkeypatch.setattr(broadcasts, "MAX_WAITING", 1)
-        called, released = hold(node.application, "finalize_block")
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(node.commit, b"a=1")
-            await called.wait()
-            refused = await node.reply("broadcast_tx_commit", tx=b"b=1")
-            released.set()
-        assert refused["error"]["data"].startswith("mempool is full")
-        assert [each.tx for each in node.application.calls("check_tx")] == [b"a=1"]
-
     async def test_only_a_transaction_that_was_queued_times_out(self, node, monkeypatch):
         monkeypatch.setattr("bftkit.chain.mempool.MAX_SUBMITTED_BYTES", 1)
         called, released = hold(node.application, "finalize_block")

@@ -137,6 +137,32 @@ async def test_a_reset_connection_counts_although_another_has_its_address(tmp_pa
     assert statuses(received) in ([503], [])
 
 
+@pytest.mark.parametrize("data", [GET + b"a:\r\n" * 1_000, GET + b"\r\n" + GET + b"a: " + b"b" * 40_000], ids=len)
+async def test_short_headers_and_pipelined_requests_count_as_the_memory_that_they_take(node, data, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_INCOMPLETE_BYTES", 60_000)
+    monkeypatch.setattr(connections, "WRITE_TIMEOUT_S", 300)
+    _, released = hold(node.application, "query")
+    async with await connect(node) as first, await connect(node) as second, anyio.create_task_group() as tasks:
+
+        async def send(stream):
+            with pytest.raises((anyio.EndOfStream, anyio.BrokenResourceError)):
+                await stream.send(data.replace(b"health", b"abci_query"))
+                await stream.receive()
+            tasks.cancel_scope.cancel()
+
+        tasks.start_soon(send, first)
+        tasks.start_soon(send, second)
+    released.set()
+
+
+async def test_the_reads_that_wait_for_a_time_slice_are_bounded(node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_UNPARSED_BYTES", 1_500)
+    monkeypatch.setattr(connections, "SHORT_BYTES", 100)
+    monkeypatch.setattr(time_slices.TimeSlices, "is_free", lambda _: False)
+    requests = [GET + b"Connection: close\r\na: %b\r\n\r\n" % (b"b" * size) for size in (1_000, 2_000, 1_000)]
+    assert [statuses(await replies(node, each)) for each in requests] == [[200], [], [200]]
+
+
 async def test_a_closed_connection_is_freed_after_many_bytes_however_few_objects_it_has(tmp_path, monkeypatch):
     monkeypatch.setattr(garbage, "COLLECTION_BYTES", 10_000)
     monkeypatch.setattr(connections, "SWEEP_S", 0.01)

@@ -4,7 +4,7 @@ import json
 import socket
 import threading
 from base64 import b64decode
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from hashlib import sha256
 
@@ -178,13 +178,59 @@ async def test_a_subscription_cannot_keep_a_long_identifier(node):
 def test_the_rpc_needs_descriptors_for_the_sockets_that_it_has_not_yet_counted(monkeypatch):
     monkeypatch.setattr("bftkit.chain.network.sockets.open_file_limits", lambda: (2_048, 2_048))
     with pytest.raises(ConfigurationError, match="needs a limit of 3036 open files, but this process has 2048"):
-        connections.listen("127.0.0.1", 0)
+        connections.reserve_connections()
 
 
-async def test_connections_beyond_the_limit_and_idle_ones_are_closed(node, monkeypatch):
-    monkeypatch.setattr(connections, "MAX_CONNECTIONS", 2)
+@pytest.mark.parametrize(("files", "expected"), [(3_036, 500), (4_096, 800), (13_536, 4_000), (1 << 20, 4_000)])
+def test_the_limit_on_connections_follows_that_on_open_files(files, expected, monkeypatch):
+    monkeypatch.setattr("bftkit.chain.network.sockets.open_file_limits", lambda: (files, files))
+    assert connections.reserve_connections() == expected
+
+
+@pytest.fixture
+async def small_node(request, tmp_path, monkeypatch):
+    """A node whose limit on connections is the parameter, and which keeps silent connections."""
     monkeypatch.setattr(connections, "WRITE_TIMEOUT_S", 300)
-    place = host_and_port(node.home.settings().rpc)
+    async with members(tmp_path) as [member]:
+        member.clients = connections.Clients(request.param)
+        monkeypatch.setattr("bftkit.apps.abci.rpc.server.Clients", lambda _: member.clients)
+        await member.start()
+        yield member
+
+
+@pytest.mark.parametrize("small_node", [1], indirect=True)
+async def test_a_surplus_connection_can_send_its_request_and_read_the_refusal(small_node, monkeypatch):
+    monkeypatch.setattr(connections, "MAX_REFUSED", 2)
+    lingering = []
+    place = host_and_port(small_node.home.settings().rpc)
+    async with await anyio.connect_tcp(*place), AsyncExitStack() as stack:
+        for _ in range(5):
+            stream = await stack.enter_async_context(await anyio.connect_tcp(*place))
+            reply = await stream.receive()
+            await stream.send(b"POST / HTTP/1.1\r\nhost: node\r\ncontent-length: 200000\r\n\r\n")
+            for _ in range(10):
+                await stream.send(bytes(20_000))
+            assert (reply + b"".join([each async for each in stream])).endswith(connections.BUSY_REPLY)
+            lingering.append(len(small_node.clients._refused))
+    assert lingering == [1, 2, 2, 2, 2]
+
+
+@pytest.mark.parametrize("small_node", [16], indirect=True)
+async def test_callers_cannot_keep_the_last_connections(small_node):
+    place, replies = host_and_port(small_node.home.settings().rpc), []
+    async with AsyncExitStack() as stack:
+        for _ in range(14):
+            await stack.enter_async_context(await anyio.connect_tcp(*place))
+        for _ in range(5):
+            stream = await stack.enter_async_context(await anyio.connect_tcp(*place))
+            await stream.send(b"GET /health HTTP/1.1\r\nhost: node\r\n\r\n")
+            replies.append(b"".join([each async for each in stream]))
+    assert [each[:12] for each in replies] == [b"HTTP/1.1 200"] * 5
+
+
+@pytest.mark.parametrize("small_node", [2], indirect=True)
+async def test_connections_beyond_the_limit_and_idle_ones_are_closed(small_node, monkeypatch):
+    place = host_and_port(small_node.home.settings().rpc)
     async with await anyio.connect_tcp(*place) as first, await anyio.connect_tcp(*place) as second:
         async with await anyio.connect_tcp(*place) as third:
             assert (await third.receive()).startswith(b"HTTP/1.1 503")
@@ -255,9 +301,9 @@ async def test_a_websocket_that_sends_empty_messages_is_closed(node):
         await websocket.wait_closed()
 
 
-async def test_the_calls_of_clients_that_have_left_still_count(node, monkeypatch):
-    monkeypatch.setattr("bftkit.apps.abci.rpc.server.MAX_CONNECTIONS", 1)
-    released = anyio.Event()
+@pytest.mark.parametrize("small_node", [1], indirect=True)
+async def test_the_calls_of_clients_that_have_left_still_count(small_node):
+    node, released = small_node, anyio.Event()
 
     async def hang(_, fields):
         await released.wait()
@@ -267,6 +313,7 @@ async def test_the_calls_of_clients_that_have_left_still_count(node, monkeypatch
     async with await anyio.connect_tcp(*host_and_port(node.home.settings().rpc)) as stream:
         await stream.send(b"GET /abci_query HTTP/1.1\r\nhost: node\r\n\r\n")
         await until(lambda: node.application.calls("query"))
+    await until(lambda: not node.clients._clients)
     refused = await node.get("/health")
     assert (refused.status_code, "try again later" in refused.json()["error"]["data"]) == (503, True)
     released.set()

@@ -211,12 +211,12 @@ MUTANTS = (
     Mutant(
         "abci: connections are counted by their addresses",
         "A client cannot make the node keep any number of sockets by resetting them and using its port again.",
-        "bftkit.apps.abci.rpc.connections:Clients.bounded",
+        "bftkit.apps.abci.rpc.connections:Clients._admit",
         rewriting(
-            "clients.pop(transport, None)",
-            'clients.pop(transport.get_extra_info("peername"), None)',
-            "clients[transport]",
-            'clients[transport.get_extra_info("peername")]',
+            "if transport in self._clients",
+            'if (address := transport.get_extra_info("peername")) in self._clients',
+            "self._clients[transport]",
+            "self._clients[address]",
         ),
         fails(_counts_a_reset_connection),
     ),

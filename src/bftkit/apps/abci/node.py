@@ -13,7 +13,7 @@ from bftkit.apps.abci.application import AbciApplication
 from bftkit.apps.abci.client import connected
 from bftkit.apps.abci.handshake import RESET_HINT, ask_info, shake_hands
 from bftkit.apps.abci.home import AbciHome, host_and_port
-from bftkit.apps.abci.rpc.connections import listen
+from bftkit.apps.abci.rpc.connections import listen, reserve_connections
 from bftkit.apps.abci.rpc.methods import Methods
 from bftkit.apps.abci.rpc.pages import Pages
 from bftkit.apps.abci.rpc.server import serve
@@ -126,7 +126,6 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                 calls.tip = _no_tip
             calls.validator = validator = Validator(config, key, DeferredExecution(calls), mempool=application.mempool)
             started = replace(document, chain_id=chain.chain_id, validators=chain.validator_set)
-            methods = Methods(application, validator, reader, started, settings.rpc)
             stack.enter_context(_without_false_alarms(application, key))
             async with _naming_the_repair(application), validator as failures.validator:
                 try:
@@ -136,10 +135,12 @@ async def open_node(home: AbciHome, key: PrivateKey, halt_height: int = 0) -> As
                         tasks.start_soon(failures.run, _prune, store)
                         tasks.start_soon(failures.run, _stop_at_unsupported, application, validator)
                         if settings.rpc:
+                            limit = reserve_connections()
+                            methods = Methods(application, validator, reader, started, settings.rpc, limit)
                             listener = stack.enter_context(listen(*host_and_port(settings.rpc)))
                             hosts = HostGuard.for_node(config, settings.rpc.removeprefix("tcp://"))
                             pages = Pages(hosts, settings.cors_origins)
-                            tasks.start_soon(failures.run, serve, methods, listener, pages)
+                            tasks.start_soon(failures.run, serve, methods, listener, pages, limit)
                             _logger.info("the RPC listens on %s", settings.rpc)
                         yield validator
                         tasks.cancel_scope.cancel()

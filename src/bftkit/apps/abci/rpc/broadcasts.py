@@ -13,12 +13,14 @@ from contextlib import suppress
 from bftkit import NotAccepted, NotReady, Overloaded, TransactionRejected
 from bftkit.apps.abci.application import AbciApplication, Submission
 from bftkit.apps.abci.rpc.arguments import RpcError
-from bftkit.apps.abci.rpc.connections import MAX_CONNECTIONS
 from bftkit.apps.backlog import Backlog
 from bftkit.chain import Receipt
 
-MAX_WAITING = MAX_CONNECTIONS * 3 // 4
-"""Number of calls that may wait for their transactions. The other connections are left for refusals and for reads."""
+BLOCK_SHARE, VERDICT_SHARE = 3 / 4, 7 / 8
+"""The part of the connections whose calls may wait for a block, and for a block or the mempool's verdict.
+
+So calls that wait for blocks never keep the quick ones out, and the last part is left for refusals and for reads.
+"""
 
 FOLLOWED_TIMEOUTS = 2
 """For how many further timeouts a transaction counts as queueing after its call has ended. It may only be omitted."""
@@ -33,11 +35,13 @@ _UNQUEUED = "too many transactions are waiting for CheckTx"
 class Broadcasts:
     """Submits transactions. Each method takes a timeout in seconds, and may raise `RpcError`."""
 
-    def __init__(self, application: AbciApplication) -> None:
+    def __init__(self, application: AbciApplication, max_connections: int) -> None:
+        self._max_committing = int(BLOCK_SHARE * max_connections)
+        self._max_waiting = int(VERDICT_SHARE * max_connections)
         self._mempool, self._submissions = application.mempool, application.submissions
         self._backlog = Backlog()
-        self._committing = 0
-        """The number of calls that wait for a block."""
+        self._committing = self._queueing = 0
+        """The number of calls that wait for a block, and of those in `queue`."""
         self._late: set[asyncio.Task[None]] = set()
         """A task for each transaction that has outlasted such a call, and is still ahead of the new ones."""
         self._sample: set[asyncio.Task[None]] = set()
@@ -46,6 +50,8 @@ class Broadcasts:
 
     async def queue(self, tx: bytes, timeout: float) -> None:
         """Queue a transaction for `CheckTx`. Under an overload, also wait until it is known that there is room."""
+        self._require_connection()
+        self._queueing += 1
         receipt = None
         try:
             async with asyncio.timeout(timeout):
@@ -57,6 +63,8 @@ class Broadcasts:
         except TimeoutError:
             if receipt is None:  # otherwise the transaction is queued, which is all that this call promises
                 raise _full(_UNQUEUED) from None
+        finally:
+            self._queueing -= 1
 
     async def check(self, tx: bytes, timeout: float) -> Submission:
         """Submit a transaction, and wait for `CheckTx`. A code other than 0 is a result, and not an error."""
@@ -64,6 +72,8 @@ class Broadcasts:
 
     async def commit(self, tx: bytes, timeout: float) -> tuple[Submission, int]:
         """Like `check`, but also wait for the block, and return its height, or 0 if `CheckTx` refuses."""
+        if self._committing >= self._max_committing:
+            raise _full(f"{self._committing:,} calls are waiting for a block")
         ahead = self._committing + len(self._late)
         self._committing += 1
         try:
@@ -74,11 +84,14 @@ class Broadcasts:
         finally:
             self._committing -= 1
 
+    def _require_connection(self) -> None:
+        if (waiting := len(self._submissions) + self._queueing) >= self._max_waiting:
+            raise _full(f"{waiting:,} calls are waiting for their transactions")
+
     async def _submit(self, tx: bytes, timeout: float, *, needs_block: bool) -> tuple[Submission, int]:
         if tx in self._submissions:
             raise RpcError(_DUPLICATE)
-        if len(self._submissions) >= MAX_WAITING:
-            raise _full(f"{MAX_WAITING} calls are waiting for their transactions")
+        self._require_connection()
         self._submissions[tx] = submission = Submission()
         began, receipt = time.monotonic(), None
         try:

@@ -24,9 +24,14 @@ from bftkit.apps.abci.rpc.time_slices import TimeSlices
 from bftkit.apps.garbage import Garbage
 from bftkit.chain import require_file_descriptors
 
-MAX_CONNECTIONS = 500
-BACKLOG = 128
+MAX_CONNECTIONS, FEWEST_CONNECTIONS = 4_000, 500
+"""The range of the limit on connections, in which the limit on open files decides."""
+
+BACKLOG = 112
 """Asyncio accepts this many connections in each iteration, and closes those beyond the limit three iterations later."""
+
+MAX_REFUSED = 64
+"""Number of connections beyond the limit that stay open until their clients have read the refusal."""
 
 MAX_UNSENT_BYTES = 64 << 20
 """The size of all unsent replies at which further calls wait."""
@@ -37,11 +42,17 @@ MAX_RECEIVED_BYTES = 4 << 20
 MAX_INCOMPLETE_BYTES = 64 << 20
 """The size of all incomplete requests above which the connection with the longest one is aborted."""
 
+MAX_UNPARSED_BYTES = 128 << 20
+"""The size of the reads that wait for a time slice, above which a connection with a further one is aborted."""
+
 MAX_HELD_BYTES = 32 << 20
 """The size of the requests in progress, and of their batches' replies so far, above which further ones are refused."""
 
 SHORT_BYTES = 16 << 10
-"""The size up to which these two limits spare a request. The number of connections bounds such requests."""
+"""The size up to which these three limits spare a request. The number of connections bounds such requests."""
+
+LINE_BYTES = 128
+"""What each line of an HTTP request adds to its size, because a parsed header takes that much memory."""
 
 MAX_FRAMES, FEW_FRAMES = 10_000, 128
 """Number of WebSocket frames between two sweeps after which a connection is aborted if one read has more than few."""
@@ -76,9 +87,22 @@ _BUSY_RESPONSE = (
 )
 
 
+def reserve_connections() -> int:
+    """Return the maximum number of connections, for which the process has files, or raise ConfigurationError."""
+    count = MAX_CONNECTIONS
+    while True:
+        try:
+            require_file_descriptors(count + MAX_REFUSED + 4 * BACKLOG)
+        except ConfigurationError:
+            if count <= FEWEST_CONNECTIONS:
+                raise
+            count -= 100
+        else:
+            return count
+
+
 def listen(host: str, port: int) -> socket.socket:
     """Bind the RPC's address, or raise ConfigurationError."""
-    require_file_descriptors(MAX_CONNECTIONS + 4 * BACKLOG)
     try:
         listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
@@ -120,6 +144,8 @@ class _Client:
     """The size of its buffer when `read_by` was set."""
     received: int = 0
     """The bytes since its last complete request or WebSocket message, and the last head, which uvicorn keeps."""
+    pipelined: int = 0
+    """What `received` was after its last read, if that has brought a request before the previous one's reply."""
     lines: int = 0
     separators: int = 0
     """The line ends since its last request began, and the blanks, escapes and commas."""
@@ -128,7 +154,8 @@ class _Client:
 
     def is_costly(self, data: bytes, *, is_head: bool) -> bool:
         """Count a part of an HTTP request, and return whether parsing the request would stall the event loop."""
-        self.lines += data.count(b"\n")
+        self.lines += (lines := data.count(b"\n"))
+        self.received += lines * LINE_BYTES
         self.separators += sum(map(data.count, b" \t%," if is_head else b" \t"))
         return self.lines > MAX_LINES or self.separators > MAX_SEPARATORS
 
@@ -150,10 +177,13 @@ class _Counted:
 class Clients:
     """The connections, their requests, and the replies that have not been sent."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_connections: int) -> None:
+        self.max_connections: int = max_connections
         self._clients: dict[object, _Client] = {}
         """By transport. A client that resets a connection can use its address again while that socket is still open."""
-        self._waiting = self._buffered = self._held = self._frames = 0
+        self._refused: dict[object, _Client] = {}
+        """The connections beyond the limit, oldest first."""
+        self._waiting = self._buffered = self._held = self._unparsed = self._frames = 0
         self._garbage = Garbage()
         self._has_work = asyncio.Event()
         """Set while a sweep may find a connection or a reply."""
@@ -161,26 +191,25 @@ class Clients:
 
     def bounded(self, protocol: Any, *, is_http: bool = False) -> Any:
         """Return a subclass of an asyncio protocol, whose connections count towards the bounds."""
-        clients, trim, slices, garbage = self._clients, self._trim, self.slices, self._garbage
-        has_work = self._has_work
+        clients, refused, slices, garbage = self._clients, self._refused, self.slices, self._garbage
+        admit, count_unparsed, trim = self._admit, self._count_unparsed, self._trim
 
         class Bounded(protocol):  # type: ignore[misc]
             def connection_made(self, transport: Any) -> None:
                 super().connection_made(transport)
                 self.__client = _Client(transport, time.monotonic() + WRITE_TIMEOUT_S)
                 self.app_state = {"client": self.__client}  # uvicorn copies this to the "state" of each request
-                clients.pop(transport, None)  # a WebSocket continues an HTTP connection
-                if len(clients) < MAX_CONNECTIONS:
-                    clients[transport] = self.__client
-                    has_work.set()
-                else:
-                    transport.write(_BUSY_RESPONSE)  # a mere reset would leave the outcome of its call unknown
-                    transport.close()
+                admit(self.__client)
 
             def data_received(self, data: bytes) -> None:
                 garbage.add(len(data))
+                if self.__client.transport in refused:
+                    return
                 if slices.is_free():
                     self.__parse(data)
+                elif count_unparsed(len(data)) > MAX_UNPARSED_BYTES and len(data) > SHORT_BYTES:
+                    count_unparsed(-len(data))
+                    self.__client.transport.abort()
                 else:
                     # Uvicorn pauses only while it parses, so it cannot resume before this data has been parsed.
                     self.__client.transport.pause_reading()
@@ -188,6 +217,7 @@ class Clients:
 
             async def __parse_later(self, data: bytes) -> None:
                 await slices.wait()
+                count_unparsed(-len(data))
                 if not self.__client.transport.is_closing():
                     self.__client.transport.resume_reading()
                     self.__parse(data)
@@ -202,20 +232,50 @@ class Clients:
                     self.__client.transport.abort()
                 else:
                     super().data_received(data)
+                    self.__client.pipelined = self.__client.received if is_http and self.is_pipelining else 0
                     if self.__client.received > SHORT_BYTES:
                         trim()
 
             def connection_lost(self, error: Exception | None) -> None:
                 clients.pop(self.__client.transport, None)
+                refused.pop(self.__client.transport, None)
                 super().connection_lost(error)
 
         return Bounded
 
+    def _admit(self, client: _Client) -> None:
+        """Count a new connection, or refuse it. A reset would leave the outcome of its call unknown.
+
+        Closing a socket before its request has arrived causes one, so it stays open, and its input is discarded.
+        """
+        transport = client.transport
+        self._has_work.set()
+        # A WebSocket continues an HTTP connection.
+        if transport in self._clients or len(self._clients) < self.max_connections:
+            self._clients[transport] = client
+            return
+        if len(self._refused) >= MAX_REFUSED:
+            self._refused.pop(next(iter(self._refused))).transport.abort()
+        self._refused[transport] = client
+        transport.write(_BUSY_RESPONSE)
+        try:
+            transport.write_eof()
+        except OSError:  # the client has left
+            transport.abort()
+
+    def is_crowded(self) -> bool:
+        """Return whether so few connections are free that none should be kept after its reply."""
+        return self.max_connections - len(self._clients) < self.max_connections // 8
+
+    def _count_unparsed(self, size: int) -> int:
+        self._unparsed += size
+        return self._unparsed
+
     def _trim(self) -> None:
         clients = self._clients.values()
-        if sum(each.received for each in clients) > MAX_INCOMPLETE_BYTES:
-            longest = max(clients, key=lambda each: each.received)
-            longest.received = 0
+        if sum(each.pipelined or each.received for each in clients) > MAX_INCOMPLETE_BYTES:
+            longest = max(clients, key=lambda each: each.pipelined or each.received)
+            longest.received = longest.pipelined = 0
             longest.transport.abort()
 
     def with_few_frames(self, protocol: Any) -> Any:
@@ -253,6 +313,7 @@ class Clients:
     def on_complete(self, scope: Scope) -> int:
         """Note that a request or a WebSocket's message has been read, and return the size of its head."""
         size = len(scope["raw_path"]) + len(scope["query_string"]) + sum(map(len, chain(*scope["headers"])))
+        size += LINE_BYTES * len(scope["headers"])
         scope["state"]["client"].received = size
         return size
 
@@ -287,11 +348,12 @@ class Clients:
         while True:
             await self._has_work.wait()
             await anyio.sleep(SWEEP_S)
-            if not self._clients:
+            if not self._clients and not self._refused:
                 self._has_work.clear()
             self._garbage.collect_if_due()
             now, self._buffered, self._frames = time.monotonic(), 0, 0
-            for client in sorted(self._clients.values(), key=lambda each: each.transport.get_write_buffer_size()):
+            connected = chain(self._clients.values(), self._refused.values())
+            for client in sorted(connected, key=lambda each: each.transport.get_write_buffer_size()):
                 size = client.transport.get_write_buffer_size()
                 if not size or not client.unread or size <= client.unread - MIN_READ_BYTES:
                     client.unread, client.read_by = size, now + WRITE_TIMEOUT_S

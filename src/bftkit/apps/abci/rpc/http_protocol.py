@@ -34,6 +34,8 @@ def adapted(protocol: Any) -> Any:
 
     class Adapted(protocol):  # type: ignore[misc]
         _head_bytes = 0
+        is_pipelining = False
+        """Whether the last request has begun before the previous one's reply."""
 
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)
@@ -68,6 +70,10 @@ def adapted(protocol: Any) -> Any:
                     raise httptools.HttpParserError from None
                 self.handle_websocket_upgrade()
             return b""
+
+        def on_message_begin(self) -> None:
+            self.is_pipelining = self.cycle is not None and not self.cycle.response_complete
+            super().on_message_begin()
 
         def on_headers_complete(self) -> None:
             if len(self.pipeline) >= MAX_PIPELINED:

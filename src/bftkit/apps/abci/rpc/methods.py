@@ -138,6 +138,7 @@ class Methods:
         store: A connection of its own to the database, so that clients never delay a block.
         genesis: The genesis, with the validators that the chain has started with.
         address: The RPC's address.
+        max_connections: The RPC's limit on connections.
     """
 
     def __init__(
@@ -147,9 +148,10 @@ class Methods:
         store: Database,
         genesis: GenesisDocument,
         address: str,
+        max_connections: int,
     ) -> None:
         self._application, self._store, self._genesis, self._address = application, store, genesis, address
-        self._broadcasts = Broadcasts(application)
+        self._broadcasts = Broadcasts(application, max_connections)
         self.validator: Validator = validator
         self.version: Version = application.version
 

@@ -19,7 +19,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 from bftkit import BftkitError
 from bftkit.apps.abci.rpc import arguments
 from bftkit.apps.abci.rpc.arguments import RpcError, parse_arguments
-from bftkit.apps.abci.rpc.connections import BACKLOG, BUSY_REPLY, MAX_CONNECTIONS, Clients, EmbeddedServer
+from bftkit.apps.abci.rpc.connections import BACKLOG, BUSY_REPLY, Clients, EmbeddedServer
 from bftkit.apps.abci.rpc.documents import Document
 from bftkit.apps.abci.rpc.http_protocol import adapted
 from bftkit.apps.abci.rpc.methods import (
@@ -136,10 +136,10 @@ async def _body(receive: Receive) -> bytes | None:
 class Rpc:
     """The ASGI application."""
 
-    def __init__(self, methods: Methods, pages: Pages) -> None:
+    def __init__(self, methods: Methods, pages: Pages, max_connections: int) -> None:
         self.methods: Methods = methods
         self._pages = pages
-        self.clients: Clients = Clients()
+        self.clients: Clients = Clients(max_connections)
         self._events = Events(methods)
         self._reading, self._matching = anyio.Lock(), anyio.Lock()
         """One call and one subscriber at a time may hold blocks in memory. Calls never queue behind subscribers."""
@@ -156,7 +156,8 @@ class Rpc:
         try:
             if refusal := self._pages.refusal(scope):
                 await self._refuse(scope, receive, send, refusal)
-            elif kind == "http" and self._in_progress[kind] > MAX_CONNECTIONS:
+            elif kind == "http" and self._in_progress[kind] > self.clients.max_connections:
+                await _body(receive)  # closing the connection before the request has arrived would lose the reply
                 self.clients.on_complete(scope)
                 await self._send(send, BUSY_REPLY, 503)
             elif kind == "http":
@@ -222,6 +223,8 @@ class Rpc:
 
     async def _send(self, send: Send, body: bytes, status: int) -> None:
         headers = [(b"content-length", b"%d" % len(body)), (b"content-type", b"application/json")]
+        if self.clients.is_crowded():
+            headers.append((b"connection", b"close"))
         with self.clients.sending(body):
             await send({"type": "http.response.start", "status": status, "headers": headers})
             await send({"type": "http.response.body", "body": body})
@@ -317,9 +320,9 @@ class _Session:
                 await self._send(_reply(name, RpcError(f"subscription was canceled: {error}")))
 
 
-async def serve(methods: Methods, listener: socket.socket, pages: Pages) -> None:
+async def serve(methods: Methods, listener: socket.socket, pages: Pages, max_connections: int) -> None:
     """Serve the RPC on a listening socket until cancelled."""
-    rpc = Rpc(methods, pages)
+    rpc = Rpc(methods, pages, max_connections)
     plain = uvicorn.Config(rpc, http="httptools", ws="websockets-sansio", log_config=None)
     plain.load()
     config = uvicorn.Config(
