@@ -134,7 +134,15 @@ async def test_a_reset_connection_counts_although_another_has_its_address(tmp_pa
             await anyio.wait_readable(second)
             received = second.recv(100)
         released.set()
-    assert statuses(received) in ([503], [])
+    assert connections._BUSY_RESPONSE.startswith(received)  # the limit on calls gives a 503 with other headers
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other kernels queue only 128 connections")
+async def test_a_burst_of_connections_waits_for_a_busy_node(node):
+    await node.rpc("health")
+    with ExitStack() as stack:
+        for _ in range(2 * connections.BACKLOG):  # the event loop does not run, so none is accepted
+            stack.enter_context(socket.create_connection(host_and_port(node.home.settings().rpc), timeout=30))
 
 
 @pytest.mark.parametrize("data", [GET + b"a:\r\n" * 1_000, GET + b"\r\n" + GET + b"a: " + b"b" * 40_000], ids=len)

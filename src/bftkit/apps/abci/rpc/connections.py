@@ -118,6 +118,12 @@ class EmbeddedServer(uvicorn.Server):
         super().__init__(config)
         self._is_stopping = anyio.Event()
 
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Let the kernel queue a burst of connections. Asyncio has one number for that queue and for `BACKLOG`."""
+        await super().startup(sockets)
+        for listener in sockets or ():
+            listener.listen(MAX_CONNECTIONS)
+
     def stop(self) -> None:
         """Let `serve` close the connections and return."""
         self.should_exit = True
