@@ -179,7 +179,7 @@ def test_a_censored_transaction_waits_at_most_8_seconds(engine):
 
 
 @engines
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_distant_validator_at_most_doubles_the_mean_latency_of_a_caller(engine):
     """The caller sends one transaction after another, for a whole rotation, in a cluster with links of 1 ms."""
 

@@ -104,7 +104,7 @@ def test_every_verb_is_described_with_its_options():
 
 def test_the_exit_codes_are_those_of_the_command():
     codes = re.findall(r"^\| (\d) \|", generated("command-line.md"), re.MULTILINE)
-    assert list(map(int, codes)) == [main.FINE, main.CHECK_FAILED, main.USAGE, main.UNSAFE]
+    assert list(map(int, codes)) == [main.FINE, main.CHECK_FAILED, main.USAGE, main.UNREACHABLE, main.UNSAFE]
 
 
 def test_plain_text_is_not_taken_for_markdown():

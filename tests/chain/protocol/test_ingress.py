@@ -90,6 +90,12 @@ def test_a_few_short_messages_of_validators_skip_the_channels_unless_others_wait
     assert (len(routed), rig.machine.peers.get(rig.keys[1]).status.position) == (2 * JOB_ITEMS + 1, 3)
 
 
+def test_an_empty_pool_admits_before_the_next_propose_so_that_endless_blocks_cannot_keep_it_empty():
+    rig = Rig()
+    rig.machine.intake.on_committed(1)
+    assert rig.machine.intake.is_stale
+
+
 def test_a_vote_overtakes_a_flood_of_transactions():
     rig = Rig()
     rig.turn(*[rig.message(STRANGER, batch(MAX_TRANSACTIONS))] * 50, rig.message(1, rig.vote(1, rig.block())))

@@ -336,7 +336,7 @@ class Intake:
         self.outcomes.forget_oldest()
         self._verdicts.clear()
         self._verdict_bytes = 0
-        self._rechecks = self._rules.rechecks if self.pool.entries else 0
+        self._rechecks = self._rules.rechecks  # also if the pool is empty, so that new transactions precede `propose`
         self.pool.on_new_state()
 
     def on_restored(self) -> None:
