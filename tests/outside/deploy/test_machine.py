@@ -164,6 +164,8 @@ def proxy(out: Path, home: Home) -> Iterator[tuple[int, ssl.SSLContext]]:
         eventually(lambda: nginx.poll() is not None or (out / "nginx.pid").exists())
         assert nginx.poll() is None
         context = ssl.create_default_context(cafile=out / "tls.crt")
+        # The session tickets of TLS 1.3 make the threaded WebSocket client read while it still writes its request.
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
         yield outer, context
 
 
