@@ -46,7 +46,7 @@ from bftkit.apps.replicated.node.events import (
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import Skip, first_change
 from bftkit.apps.replicated.node.snapshots import SnapshotFile
-from bftkit.apps.replicated.node.summary import Position, Summary as Summary  # noqa: PLC0414 - `State` has two
+from bftkit.apps.replicated.node.summary import Position, Summary
 from bftkit.apps.replicated.node.timed_read import QUERY_LIFETIME_S, TimedRead
 from bftkit.apps.replicated.node.transaction import Edition, Transaction, Verdict, command_room, directive_in
 from bftkit.apps.replicated.node.upgrades import rehearse

@@ -8,7 +8,8 @@ from bftkit.apps.replicated.model.machine import TypedMachine
 from bftkit.apps.replicated.model.replicated import Replicated
 from bftkit.apps.replicated.node.application import ClassApplication
 from bftkit.apps.replicated.node.failure_log import FailureLog
-from bftkit.apps.replicated.node.state import FirstState, State, Summary
+from bftkit.apps.replicated.node.state import FirstState, State
+from bftkit.apps.replicated.node.summary import Summary
 from bftkit.chain.application import ProposalContext
 from bftkit.chain.formats.block import Block, Certificate
 from bftkit.chain.formats.executed import Executed

@@ -17,7 +17,7 @@ from bftkit.apps.replicated.execution.results import Result
 from bftkit.apps.replicated.loading import load_application
 from bftkit.apps.replicated.model.governance import Change, Governance
 from bftkit.apps.replicated.model.procedures import encode_call
-from bftkit.apps.replicated.node.state import Summary
+from bftkit.apps.replicated.node.summary import Summary
 from bftkit.chain import StateSync
 from bftkit.testing.faults.random_choices import Choices
 from bftkit.testing.simulator.classes.attacks import Backdates, Forger
