@@ -22,7 +22,7 @@ def test_the_python_api():
         swaps = [ScheduledSwap(hotstuff, options, height=9)]
         return Genesis("c", KEYS, engine=pbft, engine_options=options, swaps=swaps, majority_engines=[raft])
 
-    assert (typed := genesis("PBFT", "HotStuff", "Raft", "2s")).hash == genesis("pbft", "hotstuff", "raft", 2_000).hash
+    assert (typed := genesis("PBFT", "HotStuff", "raft", "2s")).hash == genesis("pbft", "hotstuff", "raft", 2_000).hash
     assert Executed(1, engine="HotStuff").engine_choice == EngineChoice("hotstuff")
     assert ValidatorConfig(typed, "data", engine="HotStuff").engine == load_engine("HotStuff").name == "hotstuff"
     assert parse_fault("engine:Raft@1m") == parse_fault("engine:raft@60")
@@ -42,13 +42,13 @@ def test_another_engine_keeps_its_name_and_its_text():
 
 def test_a_stored_genesis_whose_majority_engine_has_capitals_keeps_its_hash(tmp_path):
     stored = "4808a13b64f17f7c782d8d36e41ee096eccb5c2eaa8f4fce751b0bc759b75565"  # from release 0.5.0
-    write_genesis(
-        new := Genesis("c", KEYS, engine="raft", majority_engines=["Raft"]), file := tmp_path / "genesis.toml"
-    )
-    file.write_text(file.read_text().replace('["raft"]', '["Raft"]'))
-    assert read_genesis(file).hash == new.hash
-    file.write_text(file.read_text().replace(new.hash.hex(), stored))
-    assert replace(read_genesis(file)).hash.hex() == stored
+    write_genesis(genesis := Genesis("c", KEYS, engine="raft", majority_engines=["Raft"]), tmp_path / "genesis.toml")
+    assert genesis.hash.hex() == replace(read_genesis(tmp_path / "genesis.toml")).hash.hex() == stored
+
+
+def test_a_majority_engine_may_be_spelt_like_the_first_engine():
+    typed, plain = (Genesis("c", KEYS, engine=name, majority_engines=[name]) for name in ("Raft", "raft"))
+    assert typed.hash == plain.hash
 
 
 @pytest.mark.anyio

@@ -56,6 +56,7 @@ from bftkit.chain.storage.store import ChainStore, storage_at
 from bftkit.chain.storage.watermarks import watermarks_at
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import PUBLIC_KEY_BYTES
+from bftkit.core.spelling import plugin_name
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import BlockDamaged, BlockPruned, ConfigurationError, EngineError, NoQuorum, NotReady, single_error
 from bftkit.log_lines import logging_in_background
@@ -723,6 +724,9 @@ class Validator(anyio.AsyncContextManagerMixin):
             text = "the application has `extend` but no `validate_extension`, so its votes have no extensions"
             self._log(logging.WARNING, "no-extensions", text)
         for name in config.genesis.majority_engines:
+            if name != plugin_name(name):
+                text = f"{name} in majority_engines has no effect; write {plugin_name(name)} in a new genesis"
+                self._log(logging.WARNING, "unknown-engine", text)
             try:
                 self._find_engine(name)
             except EngineError as error:

@@ -1,4 +1,4 @@
-"""A validator's setting in a table is an error, unless the table's key only shares its name."""
+"""A validator's setting in a table is an error, or a warning if the key may be the application's own."""
 
 import logging
 
@@ -20,9 +20,9 @@ def read(tmp_path, text):
     [
         ("", "application", 'engine = "hotstuff"'),
         ('engine = "pbft"', "application", 'engine = "HotStuf"'),
-        ("", "application", 'listen = "127.0.0.1:1"'),
-        ("", "application", "halt_height = 5"),
-        ("", "application.http", "seeds = []"),
+        ("", "application", 'listen = "127.0.0.1:1"\nabci = "tcp://127.0.0.1:2"'),
+        ("", "application", 'halt_height = 5\nclass = "a:B"'),
+        ('[application]\nclass = "a:B"', "application.http", "seeds = []"),
         ("", "state_sync", "workers = 0"),
         ('engine = "raft"', "engine_options", "leader_timeout_ms = 2000"),
     ],
@@ -43,7 +43,24 @@ def test_a_slipped_setting_is_an_error(tmp_path, before, table, line):
     ],
 )
 def test_an_application_keeps_its_own_settings(tmp_path, text):
-    assert read(tmp_path, text).engine is None
+    config = read(tmp_path, text)
+    assert (config.engine, config.doubts) == (None, ())
+
+
+@pytest.mark.parametrize(
+    ("before", "table", "line"),
+    [
+        ("", "application", "workers = 8"),
+        ("", "application", 'listen = "127.0.0.1:1"'),
+        ('[application]\nfactory = "a:b"', "application.database", "seeds = [1]"),
+        ('[application]\nclass = "a:B"', "application.genesis_arguments", 'monitor = "ann"'),
+    ],
+)
+def test_a_key_that_may_be_the_applications_own_is_only_doubted(tmp_path, before, table, line):
+    config = read(tmp_path, f"{before}\n[{table}]\n{line}\n")
+    assert config == read(tmp_path, "")
+    [doubt] = config.doubts
+    assert doubt.startswith(f"{line.split()[0]} is in the table [{table}]")
 
 
 @pytest.mark.parametrize("line", [r'data_dir = "disk\new"', r"watermark_dir = 'D:\marks'"])
@@ -60,3 +77,15 @@ async def test_a_running_node_logs_the_slip(tmp_path, monkeypatch):
     await watcher.ConfigWatcher(config.file, config, applied.append, lambda *line: logged.append(line)).check()
     [(level, _, text)] = logged
     assert (applied, level, "engine is in the table [application]" in text) == ([], logging.ERROR, True)
+
+
+@pytest.mark.anyio
+async def test_a_node_logs_each_doubt_once(tmp_path):
+    config, logged = read(tmp_path, "[application]\nworkers = 8\n"), []
+    watching = watcher.ConfigWatcher(config.file, config, pytest.fail, lambda *line: logged.append(line))
+    await watching.check()
+    config.file.write_text("[application]\nworkers = 8\nhalt_height = 5\n")
+    await watching.check()
+    await watching.check()
+    names = [(level, text.removeprefix(f"{config.file}: ").split()[0]) for level, _, text in logged]
+    assert names == [(logging.WARNING, "workers"), (logging.WARNING, "halt_height")]

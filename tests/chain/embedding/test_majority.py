@@ -89,3 +89,10 @@ async def test_a_byzantine_engine_cannot_be_a_majority_engine():
     with pytest.raises(EngineError, match="must not be in majority_engines"):
         async with three("pbft", majority_engines=["pbft"]):
             pass
+
+
+@with_virtual_nodes
+async def test_capitals_that_have_no_effect_cause_a_warning(caplog):
+    async with three(majority_engines=["Raft"]) as chain:
+        assert not chain.validators[0].status().trusts_validators
+        assert logged(caplog, "unknown-engine")[0].endswith("has no effect; write raft in a new genesis")

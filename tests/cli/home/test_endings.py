@@ -124,7 +124,12 @@ def test_a_killed_testnet_names_the_command_to_repeat(tmp_path):
 
 @pytest.mark.parametrize(
     ("line", "hint"),
-    [('max_payload_bytes = "1MiB"', "of the genesis"), ("halt-height = 50", "mean halt_height"), ("port = 1", None)],
+    [
+        ('max_payload_bytes = "1MiB"', "of the genesis"),
+        ("halt-height = 50", "mean halt_height"),
+        ("workers = 8", "mean the validator's setting"),
+        ("port = 1", None),
+    ],
 )
 def test_a_key_of_a_factory_that_looks_misplaced_causes_a_warning(tmp_path, line, hint):
     [home] = new_testnet(tmp_path, *FACTORY, validators=1)

@@ -10,9 +10,9 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from bftkit.chain.config.misplaced import misplaced_settings, misplaced_text
+from bftkit.chain.config.misplaced import doubtful_settings, misplaced_settings, misplaced_text
 from bftkit.chain.config.settings import ADDRESS_LISTS, KEY_LISTS, ValidatorConfig
-from bftkit.chain.formats.genesis import ExactName, Genesis, ScheduledSwap
+from bftkit.chain.formats.genesis import Genesis, ScheduledSwap
 from bftkit.chain.protocol.settings import StateSync
 from bftkit.errors import ConfigurationError
 from bftkit.plain_file import create_file
@@ -29,8 +29,7 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
 
     Relative paths start at the file's directory. `genesis` defaults to "genesis.toml", and `data_dir` to "data". If
     the directory is a home, which has a `node.key`, `watermark_dir` defaults to "watermarks". The table `[application]`
-    is for the node software's own settings, and must have none of the validator's. A duration may have a unit, as in
-    `leader_timeout_ms = "2s"`.
+    is for the node software's own settings. A duration may have a unit, as in `leader_timeout_ms = "2s"`.
 
     Args:
         path: The TOML file.
@@ -47,6 +46,7 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
     values = read_toml(path)
     with _naming(path):
         problems = list(misplaced_settings(values, _keys_of(ValidatorConfig)))
+        doubts = tuple(doubtful_settings(values, _keys_of(ValidatorConfig)))
         values.pop("application", None)
         if genesis is None:
             _check_keys(values, ValidatorConfig)
@@ -57,7 +57,7 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
             problems += [str(error), *_separate_problems(values, path, genesis)]
         else:
             if not problems:
-                return config
+                return replace(config, doubts=doubts)
     first, *others = (f"{path}: {each}" for each in dict.fromkeys(problems))
     invalid = ConfigurationError(first)
     for each in others:
@@ -150,12 +150,7 @@ def read_genesis(path: str | os.PathLike[str]) -> Genesis:
             raise ConfigurationError('swaps must be a list of tables, such as [{ engine = "raft", height = 100 }]')
         values["swaps"] = [ScheduledSwap(**each) for each in swaps]
         values["excluded"] = [_from_hex(key) for key in values.get("excluded", ())]
-        genesis = Genesis(**values)
-        if {*values.get("majority_engines", ())} != {*genesis.majority_engines}:
-            as_written = replace(genesis, majority_engines=[*map(ExactName, values["majority_engines"])])
-            if as_written.hash.hex() in text.partition("\n")[0]:
-                return as_written
-        return genesis
+        return Genesis(**values)
 
 
 def write_genesis(genesis: Genesis, path: str | os.PathLike[str]) -> None:

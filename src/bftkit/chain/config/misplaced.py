@@ -19,12 +19,34 @@ def misplaced_text(name: str, table: str) -> str:
 
 
 def misplaced_settings(values: Mapping[str, Any], settings: Collection[str]) -> Iterator[str]:
-    """Yield a sentence for each of some top-level settings that is in one of a file's tables."""
+    """Yield a sentence for each of some top-level settings that is in one of a file's tables by mistake."""
+    for path, name in _suspects(values, settings):
+        if not _may_be_own(path, name, values):
+            other = ", or rename it if it is the application's own" if path[0] == "application" else ""
+            yield misplaced_text(name, ".".join(path)) + other
+
+
+def doubtful_settings(values: Mapping[str, Any], settings: Collection[str]) -> Iterator[str]:
+    """Yield a sentence for each key of the application's own that has the name of one of some top-level settings."""
+    for path, name in _suspects(values, settings):
+        if _may_be_own(path, name, values):
+            place = f"{name} is in the table [{'.'.join(path)}], where the validator ignores it"
+            yield f"{place}; if you mean the validator's setting, move its line above the first [table]"
+
+
+def _suspects(values: Mapping[str, Any], settings: Collection[str]) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield the table's path and the name of each key that looks like a slipped setting."""
     for path, table in _tables(values, ()):
         for name in table:
             if name in settings and not _belongs_there(path, name, table[name], values):
-                other = ", or rename it if it is the application's own" if path[0] == "application" else ""
-                yield misplaced_text(name, ".".join(path)) + other
+                yield path, name
+
+
+def _may_be_own(path: tuple[str, ...], name: str, top: Mapping[str, Any]) -> bool:
+    """Return whether the operator's code chooses the keys of a table, so that a suspect must not stop the node."""
+    if path[0] != "application" or name == "engine":  # that suspect names a consensus engine
+        return False
+    return "genesis_arguments" in path or not any(kind in top["application"] for kind in ("class", "abci"))
 
 
 def _tables(values: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Mapping[str, Any]]]:

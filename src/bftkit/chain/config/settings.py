@@ -98,6 +98,8 @@ class ValidatorConfig:
             The node then only serves its blocks and its state, and `bftkit node run` exits with 0.
         file: The file from which these values were read. A validator follows edits of the engine, of `halt_height`,
             and of the settings from `seeds` to `former_validator_s`.
+        doubts: A sentence for each key of the application in `file` that may be a misplaced setting. A validator logs
+            them as warnings.
 
     Raises:
         ConfigurationError: A value is invalid.
@@ -125,6 +127,7 @@ class ValidatorConfig:
     state_sync: StateSync | None = None
     halt_height: int = 0
     file: Path | None = field(default=None, compare=False)
+    doubts: tuple[str, ...] = field(default=(), compare=False)
     _in_file: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
     """The keys and values that `file` had then. They show what has been edited since."""
 

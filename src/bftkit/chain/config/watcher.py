@@ -46,6 +46,8 @@ class ConfigWatcher:
         """The last values, or the last error, that were applied or logged."""
         self._unedited: str | None = None
         """The file's text, if the last check has found them valid and without an edit."""
+        self._doubts: tuple[str, ...] = ()
+        """The file's doubts, which were logged."""
         self.pending_restart: tuple[str, ...] = ()
         """The settings whose edits take effect only after a restart."""
         self.rejection: str = ""
@@ -57,6 +59,8 @@ class ConfigWatcher:
             await self._wait_for_change(interval_s)
         self._unedited = None
         data, found = await finish_in_thread(lambda: (self._text(), self._read()))
+        if isinstance(found, ValidatorConfig):
+            self._log_doubts(found.doubts)
         first = _content(found)
         if first == self._handled:
             if isinstance(found, ValidatorConfig):  # an error may end without an edit
@@ -88,6 +92,12 @@ class ConfigWatcher:
             await anyio.to_thread.run_sync(poll, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
         finally:
             ended.set()
+
+    def _log_doubts(self, doubts: tuple[str, ...]) -> None:
+        for each in doubts:
+            if each not in self._doubts:
+                self._log(logging.WARNING, "doubtful-setting", f"{self._file}: {each}")
+        self._doubts = doubts
 
     def _text(self) -> str | None:
         with suppress(ConfigurationError):  # `_read` reports it

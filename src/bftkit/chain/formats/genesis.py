@@ -57,15 +57,6 @@ def _plain(value: Any, levels: int) -> Any:
     raise ValueError(f"app_state may contain only {kinds}, not {value!r:.80}")
 
 
-class ExactName(str):
-    """A name in `majority_engines` that keeps its capitals, and so matches no built-in engine.
-
-    Format 0.5 has hashed "Raft" as it was written. `read_genesis` recognizes such a file by its stated hash.
-    """
-
-    __slots__ = ()
-
-
 @dataclass(frozen=True)
 class ScheduledSwap:
     """A hot swap that the genesis fixes, by height or by block time.
@@ -133,7 +124,7 @@ class Genesis:
         swaps: At most 64 scheduled swaps, with ascending heights and times. If one block reaches several, the last
             wins.
         majority_engines: The crash-tolerant engines under which more than half of the power certifies a block, such as
-            `["raft"]`.
+            `["raft"]`. Write a built-in engine in lower case, or exactly as in `engine`.
 
             Three validators then survive a crash. Such a chain trusts its validators: a single Byzantine one can fork
             it while one of these engines runs, and a later swap does not repair that.
@@ -184,9 +175,11 @@ class Genesis:
         if type(self.chain_id) is not str or not 0 < len(self.chain_id) <= MAX_NAME or not self.chain_id.isprintable():
             raise ConfigurationError(f"chain_id must have 1 to {MAX_NAME} printable characters, not {self.chain_id!r}")
         names: object = self.majority_engines
-        if isinstance(names, str) or not isinstance(names, Collection) or {*map(type, names)} - {str, ExactName}:
+        if isinstance(names, str) or not isinstance(names, Collection) or {*map(type, names)} - {str}:
             raise ConfigurationError(f'majority_engines must be a list of names, such as ["raft"], not {names!r}')
-        object.__setattr__(self, "majority_engines", tuple(sorted(set(map(plugin_name, names)))))
+        # Format 0.5 hashes capitals here as they were written. None of its chains could start with them in `engine`.
+        listed = {plugin_name(name) if name == self.engine else name for name in names}
+        object.__setattr__(self, "majority_engines", tuple(sorted(listed)))
         object.__setattr__(self, "engine", plugin_name(self.engine))
         check_ranges(self, _RANGES)
         self._check_swaps()
@@ -237,8 +230,7 @@ class Genesis:
         """The 32-byte hash, which is the `parent_hash` of the first block."""
         # The options are hashed as they were written, without their defaults, so that the hash survives a new option.
         start = self.chain_id, self.initial_height, self.time_ms, self.validator_set.hash, self.engine_choice
-        majority_engines = tuple(map(str, self.majority_engines))
-        rules = majority_engines, self.term_ms, self.depth, self.parameters.hash, self.evidence_max_age
+        rules = self.majority_engines, self.term_ms, self.depth, self.parameters.hash, self.evidence_max_age
         state = json.dumps(self.app_state, separators=(",", ":"), ensure_ascii=False).encode()
         if len(state) > MAX_APP_STATE_BYTES:
             raise ValueError(f"app_state has {len(state):,} bytes as JSON, but the limit is {MAX_APP_STATE_BYTES:,}")

@@ -14,10 +14,12 @@ _SIMILAR = 0.85
 
 
 def own_keys(node: ExaminedNode) -> Iterator[Finding]:
-    """No key of the application looks like a misspelt setting of the validator, or like a key of the genesis."""
+    """No key of the application looks like a setting of the validator, or like a key of the genesis."""
     table = node.settings.get("application")
+    advice = "Correct the line, unless your application reads that key."
+    if isinstance(config := node.config_or_error, ValidatorConfig):
+        yield from (Finding("WARN", each, advice) for each in config.doubts)
     if isinstance(table, dict) and not {"class", "abci"} & table.keys():  # those refuse an unknown key
-        advice = "Correct the line, unless your application reads that key."
         yield from (Finding("WARN", each, advice) for each in _doubts("application", table))
     yield Finding("PASS", "no key in [application] looks misplaced")
 
