@@ -38,6 +38,11 @@ class Journal(Replicated, events=[Written]):
         emit(Written(place, text))
         return place, previous
 
+    @command
+    def carry(self, freight: str) -> int:
+        """Only take room in a block."""
+        return len(freight)
+
     @command(open_to_all=True)
     def swap_as_guest(self, key: int, text: str) -> tuple[int, str]:
         return self.swap(key, text)

@@ -242,7 +242,7 @@ class Run:
 
     async def restart_in_turn(self) -> None:
         """Restart all nodes as for an upgrade of bftkit. The others must serve calls while each is down."""
-        for index in self.nodes.all:
+        for index in (*self.nodes.sentries, *self.nodes.all):
             await self.nodes.wait_until_current()
             await self.nodes.stop(index)
             await self.progress()

@@ -21,6 +21,8 @@ from tests.house.sources import ROOT
 from tests.ports import choose_ports
 
 KEYS = [SigningKey(bytes([number]) * 32) for number in range(1, 6)]
+SENTRIES = 2
+"""For each hidden node."""
 ACCOUNTS = "acme", "bank"
 """The nodes alternate between these."""
 CLERK = SigningKey(b"clerk".ljust(32))
@@ -42,11 +44,27 @@ class Layout(msgspec.Struct, frozen=True):
     """Whether the nodes reach each other only through `Links`."""
     in_namespaces: bool = False
     """Whether each node has its own network namespace and address."""
+    hidden: tuple[int, ...] = ()
+    """The nodes behind sentries. Those are further processes, which belong to no account and serve no clients."""
     keep_blocks: int = 100_000
 
     @property
     def size(self) -> int:
         return self.validators + self.full_nodes
+
+    @property
+    def processes(self) -> int:
+        return self.size + SENTRIES * len(self.hidden)
+
+    def sentries(self, index: int) -> range:
+        if index not in self.hidden:
+            return range(0)
+        first = self.size + SENTRIES * self.hidden.index(index)
+        return range(first, first + SENTRIES)
+
+    def site(self, index: int) -> list[int]:
+        """Return a node and its sentries."""
+        return [index, *self.sentries(index)]
 
     def host(self, index: int) -> str:
         return f"10.0.{index}.2" if self.in_namespaces else "127.0.0.1"
@@ -68,6 +86,7 @@ class Nodes:
 
     def __init__(self, home: Path, layout: Layout) -> None:
         self.home, self.layout, self.all = home, layout, range(layout.size)
+        self.sentries = range(layout.size, layout.processes)
         self.ports = choose_ports(3 * layout.size)
         """The ports for the peers, then those for HTTP, and then those of the proxies."""
         self.urls = [f"http://{layout.host(index)}:{self.ports[layout.size + index]}" for index in self.all]
@@ -132,11 +151,18 @@ class Nodes:
             return
         raise AssertionError(f"no {what} within {PATIENCE_S} s")
 
-    async def wait_until_current(self) -> None:
-        """Wait until each running node answers a fresh query."""
-        for index in list(self.running):
+    async def wait_until_up(self, indices: list[int]) -> None:
+        """Wait until some nodes have started, which needs no quorum."""
+        for index in indices:
             async with self.client(index) as client:
                 await client.status(timeout=PATIENCE_S)
+
+    async def wait_until_current(self) -> None:
+        """Wait until each running node that serves clients answers a fresh query."""
+        running = [each for each in self.all if each in self.running]
+        await self.wait_until_up(running)
+        for index in running:
+            async with self.client(index) as client:
                 await client.within(PATIENCE_S).call(Journal.length)
 
 
@@ -146,7 +172,7 @@ def started(layout: Layout, home: Path | None = None) -> Iterator[Nodes]:
     with tempfile.TemporaryDirectory() as temporary:
         nodes = Nodes(home or Path(temporary), layout)
         try:
-            nodes.start(*nodes.all)
+            nodes.start(*nodes.all, *nodes.sentries)
             yield nodes
         except Exception:
             sys.stderr.writelines(f"--- node {index}\n{nodes.log(index)[-3_000:]}" for index in nodes.all)
@@ -160,27 +186,35 @@ async def connect_as(index: int, address: str):
     return await sockets.connect(address, bytes([index]))
 
 
+def network_settings(layout: Layout, index: int, port: int) -> dict:
+    """Return the settings by which a node or a sentry finds its peers."""
+    advertised = port + 2 * layout.size * layout.is_proxied
+    addresses = [f"{layout.host(each)}:{advertised + each}" for each in range(layout.processes)]
+    own = {"listen": f"{layout.host(index)}:{port + index}", "advertise": addresses[index]}
+    if index >= layout.size:
+        return own | {"sentry_for": [KEYS[each].public_key for each in layout.hidden if index in layout.sentries(each)]}
+    if index in layout.hidden:
+        own = {"sentries": [addresses[each] for each in layout.sentries(index)]}
+    entrances = [each for other in range(layout.size) if other != index for each in layout.sentries(other) or [other]]
+    return own | {"seeds": [addresses[each] for each in entrances], "allowed_peers": [key.public_key for key in KEYS]}
+
+
 async def run_node(home: str, layout: Layout, index: int, port: int, version: int) -> None:
     if layout.is_proxied:
         tls.connect = partial(connect_as, index)
-    advertised = port + 2 * layout.size * layout.is_proxied
-    addresses = [f"{layout.host(each)}:{advertised + each}" for each in range(layout.size)]
-    config = ValidatorConfig(
-        layout.genesis(),
-        Path(home, str(index)),
-        listen=f"{layout.host(index)}:{port + index}",
-        advertise=addresses.pop(index),
-        seeds=addresses,
-        allowed_peers=[key.public_key for key in KEYS],
-        workers=0,
-    )
+    settings = network_settings(layout, index, port)
+    config = ValidatorConfig(layout.genesis(), Path(home, str(index)), workers=0, **settings)
+    journal = Journal() if version == 1 else Upgraded()
+    if index >= layout.size:
+        async with Node(config, SigningKey(bytes([index + 1]) * 32), journal, keep_blocks=layout.keep_blocks):
+            await anyio.wait_readable(sys.stdin.fileno())
+        return
     http = HttpConfig(
         f"{layout.host(index)}:{port + layout.size + index}",
         tokens=Path(home, "tokens.json"),
         max_connections=512 + layout.readers,
         max_requests=256 + layout.readers,
     )
-    journal = Journal() if version == 1 else Upgraded()
     async with Node(config, KEYS[index], journal, keep_blocks=layout.keep_blocks) as node, serve(node, http):
         await anyio.wait_readable(sys.stdin.fileno())
 

@@ -2,9 +2,12 @@
 
     python -m tests.apps.replicated.processes.soak MINUTES
 
-The clients, the hot swaps, the changes of validators and the upgrade are those of `kills`. Each round drops packets
-between some nodes, and then kills one node or several. Now and then, a node stays down until the others have pruned its
-blocks. Node 0 restarts only for the upgrade, so that its memory shows leaks.
+The clients, the hot swaps, the changes of validators and the upgrade are those of `kills`. One more client sends long
+calls, which fill the slower uplinks. Two nodes hide behind two sentries each.
+
+Each round gives every uplink a new limit, drops packets between some nodes, and then kills one node or several, and a
+sentry. Now and then, a node stays down until the others have pruned its blocks. Node 0 restarts only for the upgrade,
+so that its memory shows leaks.
 
 The run fails if the history is not linearizable, or if no call succeeds for five seconds while a quorum is up. From 30
 minutes on, memory, open files and disk use must also level off. It needs Linux with util-linux and iproute2.
@@ -27,13 +30,17 @@ import psutil
 
 from bftkit import Client
 from bftkit.apps.replicated import Change, Governance
+from bftkit.errors import NotReady, OutcomeUnknown
 from tests.apps.replicated.processes.journal import Journal
 from tests.apps.replicated.processes.kills import History, Run
+from tests.apps.replicated.processes.namespaces import Network
 from tests.apps.replicated.processes.nodes import PATIENCE_S, Layout, Nodes, started
 from tests.chain.soak import LEVEL_MINUTES, Samples, growth
 from tests.platforms.support import memory_mib
 
-LAYOUT = Layout(in_namespaces=True, keep_blocks=1_000)
+LAYOUT = Layout(in_namespaces=True, hidden=(1, 2), keep_blocks=300)
+UPLINKS_MBIT = 2, 8, 8, 32
+FREIGHT_BYTES = 30_000
 ROUND_S = 15
 STALL_S = 5
 SNAPSHOT_S = 20
@@ -52,33 +59,6 @@ def stalls(successes: list[float], outages: list[Interval]) -> list[Interval]:
     return sorted(gaps, key=lambda gap: gap[0] - gap[1])
 
 
-def _ip(*lines: str, namespace: str | None = None) -> None:
-    where = ["-netns", namespace] if namespace else []
-    subprocess.run(["ip", *where, "-batch", "-"], input="\n".join(lines), text=True, check=True)
-
-
-def create_network() -> None:
-    """Make this process's namespace a router, with one link to each node's namespace."""
-    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)  # keeps the names of the namespaces private
-    Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
-    _ip("link set lo up")
-    for index in range(LAYOUT.size):
-        name, router = f"node{index}", f"10.0.{index}.1"
-        _ip(f"netns add {name}", f"link add name {name} type veth peer name eth0 netns {name}")
-        _ip(f"address add {router}/24 dev {name}", f"link set {name} up")
-        own = f"address add {LAYOUT.host(index)}/24 dev eth0"
-        _ip(own, "link set lo up", "link set eth0 up", f"route add default via {router}", namespace=name)
-
-
-@contextmanager
-def dropped(links: Iterable[tuple[int, int]]) -> Iterator[None]:
-    """Silently drop all packets from each link's first node to its second."""
-    rules = [f"from {LAYOUT.host(sender)} to {LAYOUT.host(receiver)} blackhole" for sender, receiver in links]
-    _ip(*(f"rule add {rule}" for rule in rules))
-    yield
-    _ip(*(f"rule delete {rule}" for rule in rules))
-
-
 def disk_mib(directory: Path) -> float:
     total = 0
     for path in directory.rglob("*"):
@@ -90,8 +70,9 @@ def disk_mib(directory: Path) -> float:
 class Soak(Run):
     """The faults and samples of one run."""
 
-    def __init__(self, nodes: Nodes, seed: int) -> None:
+    def __init__(self, nodes: Nodes, seed: int, network: Network) -> None:
         super().__init__(nodes, seed, stale=False, rolling=False)
+        self.network = network
         self.samples: Samples = defaultdict(lambda: [[], [], []])
         self.outages: list[Interval] = []
         """When no quorum was up, on the monotonic clock."""
@@ -123,23 +104,44 @@ class Soak(Run):
                 change = Change(limits={"snapshot_interval_ms": 1_000 * SNAPSHOT_S})
                 await client.within(PATIENCE_S).call(Governance.approve, change)
 
+    async def send_freight(self) -> None:
+        async with self.nodes.client(1, fails_over=True) as client:
+            while True:
+                try:
+                    await client.call(Journal.carry, self.rng.randbytes(FREIGHT_BYTES // 2).hex())
+                except NotReady, OutcomeUnknown:
+                    self.history.counts["long calls without a result"] += 1
+                else:
+                    self.history.counts["long calls"] += 1
+                await anyio.sleep(self.rng.uniform(0, 0.5))
+
+    def limit_uplinks(self) -> None:
+        for index in range(LAYOUT.processes):
+            self.network.limit_uplink(index, self.faults.choice(UPLINKS_MBIT))
+
     async def drop_packets(self) -> None:
         nodes, rng = self.nodes, self.faults
         kind = ("isolated nodes", "splits", "deaf nodes")[self.rounds % 3]
         side = rng.sample(nodes.all, 2 if kind == "splits" else 1)
-        links = [(one, other) for one, other in permutations(nodes.all, 2) if (one in side) != (other in side)]
+        inside = {each for node in side for each in LAYOUT.site(node)}
+        pairs = permutations(range(LAYOUT.processes), 2)
+        links = [(one, other) for one, other in pairs if (one in inside) != (other in inside)]
+        if kind == "deaf nodes":
+            links = [link for link in links if link[1] in inside]
         self.note(kind, side)
-        with self.without(side), dropped(link for link in links if kind != "deaf nodes" or link[1] in side):
+        with self.without(side), self.network.dropping(links):
             await anyio.sleep(rng.uniform(1, 8))
 
     async def kill(self) -> None:
         nodes, rng = self.nodes, self.faults
         victims = rng.sample(nodes.all[1:], rng.choice([1, 1, 1, 2, 3, 4]))
         self.note("kills of one node" if len(victims) == 1 else "kills of several nodes", victims)
+        self.note("kills of a sentry", [sentry := rng.choice(nodes.sentries)])
         with self.without(victims):
-            nodes.kill(*victims)
+            nodes.kill(*victims, sentry)
             await anyio.sleep(rng.uniform(0, 6))
-            nodes.start(*victims)
+            nodes.start(*victims, sentry)
+            await nodes.wait_until_up(victims)
 
     async def outlast_the_blocks(self) -> None:
         self.note("absences beyond the pruned blocks", [ABSENT])
@@ -165,11 +167,14 @@ class Soak(Run):
 
     async def disturb(self, rounds: int) -> None:
         nodes, began = self.nodes, anyio.current_time()
+        self.limit_uplinks()
         nodes.version = 2
         await self.restart_in_turn()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self.sample, rounds)
+            tasks.start_soon(self.send_freight)
             for self.rounds in range(rounds):
+                self.limit_uplinks()
                 for fault in (self.drop_packets, self.outlast_the_blocks if self.is_absence_due() else self.kill):
                     nodes.require_alive()
                     await nodes.wait_until_current()
@@ -198,7 +203,8 @@ class Soak(Run):
             lines.append(f"{name} {kind}: {', '.join(figures)}")
         sys.stdout.write("\n".join([*lines, ""]))
         problems = [f"stall of {self.describe(gap)}" for gap in gaps if gap[1] - gap[0] > STALL_S]
-        return problems + (growth(self.samples, [f"node {each}" for each in self.nodes.all[1:]]) if must_level else [])
+        restarted = range(1, LAYOUT.processes)
+        return problems + (growth(self.samples, [f"node {each}" for each in restarted]) if must_level else [])
 
     def describe(self, gap: Interval) -> str:
         begin, end = gap
@@ -208,9 +214,9 @@ class Soak(Run):
 
 
 def soak(minutes: float, seed: int, home: Path | None) -> None:
-    create_network()
+    network = Network(LAYOUT)
     with started(LAYOUT, home) as nodes:
-        run = Soak(nodes, seed)
+        run = Soak(nodes, seed, network)
         history = anyio.run(run.run, max(3, round(60 * minutes / ROUND_S)))
     sys.stdout.write(history.summary())
     problems = run.report(history, must_level=minutes >= LEVEL_MINUTES)
