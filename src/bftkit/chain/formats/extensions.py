@@ -45,7 +45,8 @@ class ExtensionRules:
 
             `extend` is never cancelled, and its exception stops the node. `validate_extension` first gets the
             validator's own data, without a signature. While it refuses that, the validator does not vote, and calls
-            `extend` again after each leader timeout, unless the others' extensions are enough.
+            `extend` again after each leader timeout, unless the others' extensions are enough. It then sends an empty
+            one.
     """
 
     applies: Callable[[int], bool] = field(default_factory=lambda: lambda _height: True)

@@ -6,6 +6,7 @@ from itertools import pairwise, product
 import pytest
 
 from bftkit.chain import EngineChoice
+from bftkit.chain.formats.extensions import cometbft_extension_bytes
 from bftkit.chain.formats.messages import CODEC, Extended, FetchExtension, Vote
 from bftkit.chain.protocol.events import Received, ValidateExtension
 from bftkit.chain.protocol.health.status import status_of
@@ -318,22 +319,42 @@ class MoodyLedger(OracleLedger):
     insists_for: tuple[bytes, ...] = ()
     """The proposers whose blocks it refuses unless a correct leader has made them with a quorum."""
     refuses_extensions = refuses_blocks = False
+    prunes = False
+    """Whether it leaves junk out before it counts a quorum, as CometBFT's specification advises."""
 
     def validate_extension(self, extension):
         return not (self.refuses_extensions and extension.signature) and super().validate_extension(extension)
 
     def validate(self, block, pending):
         made = [each for each in self.world.given if (each.proposer, each.time_ms) == (block.proposer, block.time_ms)]
-        lacks_quorum = block.proposer in self.insists_for and not (made and self.world.has_quorum(made[-1]))
+        lacks_quorum = block.proposer in self.insists_for and not (made and self._has_quorum(made[-1]))
         return not (self.refuses_blocks or lacks_quorum) and super().validate(block, pending)
 
+    def _has_quorum(self, context):
+        kept = [each.validator for each in context.extensions if not (self.prunes and each.data == b"junk")]
+        return context.extensions.validators.is_quorum(kept)
 
-def moody() -> OracleWorld:
+
+def moody(validators=4) -> OracleWorld:
     def prepare(world):
         for node in world.nodes:
             node.ledger.__class__ = MoodyLedger
 
-    return oracles(prepare=prepare, as_cometbft=True, term_ms=0, block_interval_ms=1_000)
+    return oracles("pbft", (1,) * validators, prepare, as_cometbft=True, term_ms=0, block_interval_ms=1_000)
+
+
+def insisting(validators, liars) -> OracleWorld:
+    """Return a chain that needs a quorum of extensions for each block, and whose liars send junk."""
+    world = moody(validators)
+    for node in world.nodes:
+        node.ledger.insists_for = tuple(world.keys)
+    for instance in liars:
+        world.corrupt(instance).ledger.lie = lambda: b"junk"
+    return world
+
+
+def was_given(world, data) -> bool:
+    return any(each.data == data for context in world.given for each in context.extensions)
 
 
 def run_with(world, mood, duration_ms):
@@ -373,7 +394,55 @@ def test_by_cometbfts_rules_a_failed_block_adds_no_refused_extension_to_a_quorum
     run_with(world, "refuses_blocks", 3_000)
     world.expect_blocks(2)
     assert {"refused-extension", "refused-own-block"} <= codes(world)
-    assert all(each.data != b"junk" for given in world.given for each in given.extensions)
+    assert not was_given(world, b"junk")
+
+
+def test_by_cometbfts_rules_junk_does_not_stand_in_for_a_slow_validator():
+    world = insisting(4, liars=[3])
+    world.nodes[2].call_us["extend"] = 12_000_000
+    world.expect_blocks(3)
+    assert "refused-own-block" in codes(world) and not was_given(world, b"junk")
+
+
+@pytest.mark.parametrize("error", [b"", b"down"])
+def test_by_cometbfts_rules_junk_does_not_stand_in_for_a_validator_without_a_feed(error):
+    world = insisting(4, liars=[3])
+    world.nodes[3].ledger.lie = lambda: bytes(8)
+    world.nodes[2].ledger.oracle.extend = lambda _: error
+
+    def junk_for_the_others(sender, receiver, message):
+        if sender != 3 or receiver == 2 or not isinstance(message, Extended):
+            return False
+        signature = world.nodes[3].sign(cometbft_extension_bytes(world.genesis.chain_id, message.height, b"junk"))
+        junk = Extended(message.height, (b"junk", signature))
+        world.nodes[receiver].submit(Received(world.keys[3], CODEC.encode(junk)))
+        return True
+
+    world.drops = junk_for_the_others
+    world.expect_blocks(2)
+    assert "refused-own-block" in codes(world) and not was_given(world, b"junk")
+
+
+@pytest.mark.slow
+def test_by_cometbfts_rules_late_junk_does_not_end_the_requests_for_lost_extensions():
+    world = insisting(7, liars=[5, 6])
+    height, losers = world.checks.height + 2, [3, 4]
+    for node in world.nodes:
+        node.ledger.prunes = True
+
+    def is_lost_or_early(sender, receiver, message):
+        if not isinstance(message, Extended) or message.height != height:
+            return False
+        return sender in losers or (sender >= 5 and world.nodes[receiver].ledger.height < height)
+
+    world.drops = is_lost_or_early
+    world.expect("late junk at all", lambda: len(leaders_with_junk(world)) == 5, within_ms=120_000)
+    losers.clear()
+    world.expect_blocks(1)
+
+
+def leaders_with_junk(world) -> set[bytes]:
+    return {context.proposer for context in world.given for each in context.extensions if each.data == b"junk"}
 
 
 @pytest.mark.parametrize("upgraded", [1, 2, 4])

@@ -5,8 +5,8 @@ if some validator has an *excuse*: it has no extension, a refused one, or has le
 can give excuses too, so unless those rule a quorum out, the others get several timeouts first.
 
 Under CometBFT's rules, an application may refuse every block without a quorum, and cannot judge an extension again once
-it has committed that block. So a leader whose block has failed treats the refused extensions like late ones, which the
-application must check in `propose`. Byzantine validators gain nothing by that: they could have sent theirs late.
+it has committed that block. If it has refused a correct validator's data, which those rules forbid, the chain would
+halt. Only if a leader has proof of that, and its block has failed, does it treat the refused extensions like late ones.
 
 The leader timeout grows to three times what the leaders need (`leader/pace.py`), which includes these waits. So they
 must stay below a third of it, or each would lengthen the next without end.
@@ -51,7 +51,7 @@ class _Wait:
     """Since when the block's commit has waited."""
     released_at: int = 0
     needs_refused: bool = False
-    """Whether refused extensions count, because a block of this leader has failed."""
+    """Whether refused extensions count, because a block of this leader has failed without a correct validator's."""
 
 
 class Gathering:
@@ -87,8 +87,18 @@ class Gathering:
 
     def on_block_failed(self, last_height: int) -> None:
         """Note that this leader has made no acceptable block with the extensions that it had for a height."""
-        if self._rules.as_cometbft and last_height == self._pool.last.height:
+        if self._rules.as_cometbft and last_height == self._pool.last.height and self._has_refused_correct():
             self._wait.needs_refused = True
+
+    def _has_refused_correct(self) -> bool:
+        """Return whether the application has refused more data than Byzantine validators can send.
+
+        An empty extension proves nothing, because a correct validator sends one if it has no acceptable data.
+        """
+        table = self._pool.last
+        return table.validators.includes_correct(
+            key for key in table.having(Verdict.REFUSED) if table.entries[key].data
+        )
 
     def _progress(self, key: bytes) -> tuple[int, int]:
         """Return the last block that a peer's application has committed, and how many final ones it lacks."""
@@ -205,6 +215,8 @@ class Gathering:
         has_quorum = self._is_enough(keys)
         if has_quorum and not self._may_get_shorter(keys, state.parameters.max_payload_bytes):
             wait.patient_until = None
+            if not self._is_enough(self._usable(Verdict.ACCEPTED)):
+                self._schedule_ask(None)  # the application may find junk among the others, and then needs the rest
             return True
         if wait.view != view:
             wait.view, wait.led_at = view, self._clock.now

@@ -5,7 +5,8 @@ cannot extend a block that it has committed.
 
 Under CometBFT's rules, an application may refuse every block without a quorum of extensions, and count on the next
 round for better ones. The Cosmos SDK, for one, turns the error of a price feed into an empty extension. So the data is
-only a *draft* until the application itself accepts it. Otherwise the validator does not vote, and asks again.
+only a *draft* until the application itself accepts it. Otherwise the validator does not vote, and asks again, or sends
+an empty extension if the chain can do without it.
 """
 
 from collections.abc import Iterable
@@ -91,6 +92,11 @@ class OwnExtension:
         self._refused_height, self._refused_at = height, self._clock.now
         text = f"this validator's own extension for block {height} is unusable, so it will extend the block again"
         self._outputs.report("extension-failed", f"{text}: {problem}")
+
+    def clear_draft(self) -> None:
+        """Make a refused draft empty. Leaders rely on a correct validator to send no other refused data."""
+        if self._draft is not None:
+            self._draft = Extending(self._draft.height, self._draft.block_hash, b"")
 
     def is_pausing(self, height: int) -> bool:
         """Return whether a draft was refused less than a timeout ago. A tick ends the pause."""

@@ -25,9 +25,11 @@ def send_own(node: Parts, receivers: Collection[bytes]) -> None:
 def on_draft_judged(node: Parts, parts: ExtensionParts, height: int, problem: str | None) -> bool:
     """Keep this validator's draft unless it is refused and the chain may need a better one. Return whether so."""
     parts.pool.costs.charge(node.context.settings.key, node.calls.took_ms, was_cancelled=False)
-    if problem is not None and not _await_others(node, parts, height):
-        parts.own.drop_draft(height, problem)
-        return False
+    if problem is not None:
+        if not _await_others(node, parts, height):
+            parts.own.drop_draft(height, problem)
+            return False
+        parts.own.clear_draft()
     parts.own.keep_draft(is_accepted=problem is None)
     return True
 
