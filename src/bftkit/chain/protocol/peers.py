@@ -150,9 +150,10 @@ class Peers:
         """List the validators that claim to abstain now, and to vote again if the next block ends the epoch."""
         return [key for key, first in self._first_epochs.items() if state.epoch < first <= state.height + 1]
 
-    def outside_epoch(self, state: ChainState) -> list[bytes]:
-        """List the peers whose last status says that they abstain now, however soon that may end."""
-        return [key for key, peer in self._peers.items() if peer.status and state.epoch < peer.status.first_epoch]
+    def takes_part(self, key: bytes, state: ChainState) -> bool:
+        """Return whether a peer has sent a status, and does not abstain now according to its last one."""
+        peer = self._peers.get(key)
+        return peer is not None and peer.status is not None and peer.status.first_epoch <= state.epoch
 
     def expect_height(self, height: int) -> None:
         """Note a height that the peers should have by their next statuses."""

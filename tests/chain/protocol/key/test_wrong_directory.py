@@ -51,19 +51,24 @@ def test_a_chain_goes_on_when_the_volumes_of_too_many_validators_are_mounted_lat
 
 @signers
 @pytest.mark.parametrize(("engine", "size"), [("pbft", 4), ("minimmit", 7)])
-def test_a_validator_that_still_abstains_does_not_make_the_next_one_dispensable(engine, size, has_signers):
+def test_a_validator_that_abstains_does_not_make_the_next_one_dispensable_even_if_it_starts_again(
+    engine, size, has_signers
+):
     world = chain(engine, (1,) * size, has_signers=has_signers, term_ms=5_000)
     world.checks.engines = EngineChecks()
     world.start()
     world.expect_blocks(3)
     first, second = world.nodes[-2:]
-    DataLoss(world, first, Random(0)).strike()
+    earlier_loss = DataLoss(world, first, Random(0))
+    earlier_loss.strike()
     abstention = first.machine.abstention
     world.expect("its last silent height", lambda: 0 < abstention.lost_height <= world.checks.height)
     assert abstention.is_lost(world.checks.state)
     loss = DataLoss(world, second, Random(0))
     loss.strike()
-    world.run(2_000)
+    world.run(1_000)
+    earlier_loss.undo()  # too late, so its log counts as lost again
+    world.run(1_000)
     loss.undo()
     world.expect_blocks(3, within_ms=15_000)
 

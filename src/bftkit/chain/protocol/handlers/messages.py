@@ -217,7 +217,8 @@ def _on_fetch_height(node: Parts, peer: bytes, question: messages.FetchHeight) -
 def _on_signed_height(node: Parts, peer: bytes, answer: messages.SignedHeight) -> None:
     if peer in node.state.validators:
         node.barriers.on_answer(peer, answer)
-        node.abstention.on_answer(peer)
+        if node.peers.takes_part(peer, node.state):
+            node.abstention.on_answer(peer)
 
 
 def _on_fetch_last_vote(node: Parts, peer: bytes, question: messages.FetchLastVote) -> None:

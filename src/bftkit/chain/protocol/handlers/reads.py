@@ -23,7 +23,7 @@ def pass_barriers(node: Parts) -> bool:
     if not barriers.advance(state.height, state.validators, node.abstention.signed_height):
         return False
     first_epoch = node.abstention.first_epoch(state)
-    node.abstention.on_barrier(state, node.peers.outside_epoch(state))
+    node.abstention.on_barrier(state, lambda key: node.peers.takes_part(key, state))
     if node.abstention.first_epoch(state) != first_epoch:
         send_status(node, state.validators.keys)  # before its first answer, which could make another one rely on it
     node.readers.on_passed(state.height)

@@ -21,7 +21,7 @@ Its status names that epoch, so that the leader of an idle chain ends its term w
 cost little: it shortens no term, and it makes no block due, or a validator could have any correct leader replaced.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from bftkit.chain.formats.block import FinalBlock, vote_bytes
 from bftkit.chain.formats.messages import SeenVote
@@ -98,7 +98,7 @@ class Abstention:
         self._ticket: int | None = None
         """The barrier for which the node is waiting. It was requested after the loss was noticed."""
         self._answerers: set[bytes] = set()
-        """The validators that have answered a barrier since then. One with a lost log does only after its own."""
+        """The validators that have answered a barrier since then, at a time when they did not abstain."""
         self._may_take_seat = False
         """Whether a barrier has shown that they can go on without this key."""
         self._watermark_at_start = saved.watermark(state)
@@ -263,22 +263,26 @@ class Abstention:
             self._barriers.request()
 
     def on_answer(self, validator: bytes) -> None:
-        """Take note that another validator has answered a barrier."""
+        """Take note that another validator, which does not abstain, has answered a barrier.
+
+        Of several nodes with lost logs, the last thus relies on none of the others. A later status would not tell
+        that: a validator that is started on another directory stops naming an epoch, although it still abstains.
+        """
         if self.lost_height == UNKNOWN:
             self._answerers.add(validator)
 
-    def on_barrier(self, state: ChainState, abstaining: Collection[bytes]) -> None:
+    def on_barrier(self, state: ChainState, takes_part: Callable[[bytes], bool]) -> None:
         """Take note that a barrier has passed at the last block of a state.
 
         Args:
             state: That state.
-            abstaining: The other validators that stay out of its epoch. They answer barriers, but order no block.
+            takes_part: Returns whether another validator is still in its epoch. A status may follow an answer.
         """
         has_passed = self._ticket is not None and self._ticket <= self._barriers.passed
         if self.lost_height != UNKNOWN or not has_passed:
             return
         self._ticket = None
-        able = self._answerers.difference(abstaining)
+        able = [key for key in self._answerers if takes_part(key)]
         if not state.validators.can_make_blocks(able, self._settings.installed(state.engine.name)):
             return  # the engine needs more of them, so the node asks again
         if self._lacks_seat:
