@@ -16,7 +16,7 @@ from bftkit.chain.storage import block_rows, rebuilding
 from bftkit.chain.storage.damage_check import Unreadable
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.sqlite import SqliteDatabase
-from bftkit.chain.storage.store import ChainStore
+from bftkit.chain.storage.store import LARGE_PAYLOAD_BYTES, ChainStore
 from bftkit.errors import BlockDamaged, DataDamaged, StateDamaged, UnsupportedFormat
 from tests.chain.parts import SignedChain, public_key
 from tests.chain.protocol.sync import test_repair as repair
@@ -50,13 +50,14 @@ def test_a_damaged_state_with_a_damaged_last_block_is_named():
 class Stored:
     """A chain in a real database."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, has_changes: bool = False) -> None:
         self.directory = directory
         self.chain = SignedChain()
         self.failures: list[events.ReadFailed] = []
         with self.open() as store:
             for height in range(1, LAST + 1):
-                final = self.chain.append(bytes(9_000 if height % 6 == 0 else 9))
+                powers = dict.fromkeys(self.chain.powers, height + 1) if has_changes and height % 4 else None
+                final = self.chain.append(bytes(9_000 if height % 6 == 0 else 9), next_powers=powers)
                 store.stage([events.Store((final,), self.chain.state)])
             store.flush()
             self.states = {height: store.with_state(height).state for height in self.chain.finals}
@@ -116,6 +117,32 @@ def test_the_blocks_on_an_unreadable_page_are_repaired(tmp_path):
         store.flush()  # the read has not made the database refuse writes
     assert stored.repair() > 0
     assert stored.repair() == 0
+
+
+def lose_page_of_change(stored: Stored, height: int) -> None:
+    final = stored.chain.finals[height]
+    at = stored.content.index(block_rows.encode_row((final.block.header, final.certificate)))
+    stored.flip(at - at % PAGE_BYTES, 6)
+
+
+def test_a_page_with_changes_of_the_validators_is_repaired(tmp_path):
+    stored = Stored(tmp_path, has_changes=True)
+    with stored.open() as store:
+        changes = list(store.validator_changes(0))
+    lose_page_of_change(stored, 11)
+    assert stored.repair() > 0
+    with stored.open() as store:
+        assert list(store.validator_changes(0)) == changes
+
+
+def test_a_change_that_cannot_be_rewritten_stops_no_node(tmp_path, monkeypatch):
+    monkeypatch.setattr(SqliteDatabase, "has_room_for_copy", lambda _: False)
+    stored = Stored(tmp_path, has_changes=True)
+    lose_page_of_change(stored, 11)
+    with stored.open() as store:
+        store.stage([events.Rewrite(stored.chain.finals[11], stored.states[11])])
+        store.flush()
+        assert store.examine(events.Inspect(11)).lost is not None
 
 
 def overflow_pointer(stored: Stored) -> int:
@@ -237,6 +264,16 @@ def test_a_rebuild_loses_no_block_to_a_read_that_fails_once(tmp_path, monkeypatc
         store.flush()
         monkeypatch.undo()
         assert len(store.read(1)) == LAST
+
+
+def test_a_payload_is_not_deleted_while_its_row_cannot_be_read(tmp_path, monkeypatch):
+    stored = Stored(tmp_path)
+    final = stored.chain.append(bytes(LARGE_PAYLOAD_BYTES))
+    with stored.open() as store:
+        fail_reads(monkeypatch, [LAST + 1], StateDamaged, once=True)  # an I/O error, in a database with known damage
+        store.stage([events.Store((final,), stored.chain.state)])
+        store.flush()
+        assert store.read(LAST + 1) == (final,)
 
 
 def test_a_rebuild_does_not_take_an_outage_for_a_bad_sector(tmp_path, monkeypatch):

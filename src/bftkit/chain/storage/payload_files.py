@@ -1,6 +1,7 @@
 """Large payloads as files, which the log and the block store share, so that each is written only once."""
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from hashlib import sha256
 
 from msgspec.structs import replace
@@ -139,13 +140,21 @@ class PayloadFiles:
         return BlockDamaged(f"the payload of block {block.height} in {path} is damaged or missing", path, block.height)
 
     def sweep(self, height: int, stored: Callable[[int], Block | None]) -> None:
-        """Remove the payloads up to a final height that belong to no stored block."""
+        """Remove the payloads up to a final height that belong to no stored block.
+
+        Those of a height for which `stored` raises `BlockDamaged` stay, because that failure may pass.
+        """
         if not self._undecided:
             return
         decided = sorted(name for name in self._undecided if _height(name) <= height)
         self._undecided.difference_update(decided)
-        blocks = {name: stored(_height(name)) for name in decided}
-        self._remove([name for name, block in blocks.items() if block is None or _name(block) != name])
+        unused = []
+        for name in decided:
+            with suppress(BlockDamaged):
+                block = stored(_height(name))
+                if block is None or _name(block) != name:
+                    unused.append(name)
+        self._remove(unused)
 
     def drop(self, blocks: Iterable[Block]) -> None:
         """Note blocks that the log no longer needs, although their height is not final."""

@@ -41,21 +41,21 @@ def commit(database: Database, files: PayloadFiles, blobs: Mapping[int, bytes], 
         rebuild(database, files, blobs, error)
 
 
-def rewrite_row(database: Database, files: PayloadFiles, height: int, blob: bytes) -> None:
+def rewrite_row(database: Database, files: PayloadFiles, key: int, blob: bytes) -> None:
     """Commit a row in place of a damaged one.
 
     If that is impossible, nothing changes. The node goes on, and names that when it next inspects the block.
     """
     try:
-        database.blob(height)  # a write to a page that cannot be read might spread the damage
-        database.commit({height: blob})
-        if database.blob(height) != blob:
-            raise StateDamaged(f"{rows.BLOCKS_FILE} does not keep block {height}", rows.BLOCKS_FILE)
+        database.blob(key)  # a write to a page that cannot be read might spread the damage
+        database.commit({key: blob})
+        if database.blob(key) != blob:
+            raise StateDamaged(f"{rows.BLOCKS_FILE} does not keep a repaired row", rows.BLOCKS_FILE)
     except (StateDamaged, Unreadable) as error:
         if isinstance(database, SqliteDatabase) and not database.has_room_for_copy():
             return
         with suppress(DataDamaged, Unreadable, StorageFull):
-            rebuild(database, files, {height: blob}, error, has_peer=True)
+            rebuild(database, files, {key: blob}, error, has_peer=True)
 
 
 def rebuild(
@@ -83,9 +83,10 @@ def rebuild(
     def read(keys: Iterable[int]) -> Iterator[tuple[int, bytes | None]]:
         return _read_rows(database, (key for key in keys if key not in blobs), MAX_UNREADABLE_ROWS if has_peer else 0)
 
-    changes = ((key, blob or _LOST_CHANGE) for key, blob in read(_keys_of_changes(database, state.height)))
+    retained = range(first_block, state.height + 1)
+    changes = ((key, blob or _LOST_CHANGE) for key, blob in read(_keys_of_changes(database, retained)))
     # Look up each height, because a walk along damaged keys might skip intact rows.
-    blocks = ((height, blob) for height, blob in read(range(first_block, state.height + 1)) if blob)
+    blocks = ((height, blob) for height, blob in read(retained) if blob)
     database.replace_content(chain(changes, own.blobs.items(), blocks, blobs.items()))
     files.prune_below(first_block)
 
@@ -119,8 +120,21 @@ def _read_rows(
         database.doubt_damage()
 
 
-def _keys_of_changes(database: Database, last: int) -> Iterator[int]:
+def _keys_of_changes(database: Database, retained: range) -> Iterator[int]:
     height = 0
-    while (found := rows.next_change(database, height + 1, last)) is not None:
+    while (found := _next_change(database, height + 1, retained)) is not None:
         height = found
         yield rows.CHANGES + height
+
+
+def _next_change(database: Database, first: int, retained: range) -> int | None:
+    """Return the lowest height from `first` on that changes the validators. Only blocks tell what a lost page had."""
+    try:
+        return rows.next_change(database, first, retained.stop - 1)
+    except StateDamaged, Unreadable:
+        if first < retained.start:
+            raise
+    for height in range(first, retained.stop):
+        if rows.read_row(database, height).final.certificate.result.next_validators is not None:
+            return height
+    return None

@@ -10,7 +10,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from typing import Any
 
 import msgspec
@@ -160,7 +160,7 @@ class ChainStore:
         """The snapshot that is being downloaded."""
         self._downloaded: list[Downloaded] = []
         self._rewritten: dict[int, bytes] = {}
-        """The repaired rows that the next flush writes, by height."""
+        """The repaired rows that the next flush writes, by key."""
         self._genesis = genesis
         self._key = key
         self.syncs: dict[str, Durations] = {"log": Durations(), "blocks": Durations()}
@@ -377,7 +377,7 @@ class ChainStore:
         final = output.final
         height = final.block.height
         if final.certificate.result.next_validators is not None:
-            self._queue({rows.CHANGES + height: encode_row((final.block.header, final.certificate))})
+            self._rewritten[rows.CHANGES + height] = encode_row((final.block.header, final.certificate))
         if height >= self.first_block:
             detached = replace(final, block=self._files.detach_again(final.block))
             self._rewritten[height] = encode_row(BlockRow(detached, msgspec.msgpack.encode(output.state)))
@@ -433,17 +433,25 @@ class ChainStore:
             self._compact()
 
     def _rewrite_rows(self) -> None:
-        for height, blob in self._rewritten.items():
-            if height >= self.first_block:
-                rebuilding.rewrite_row(self._database, self._files, height, blob)
+        for key, blob in self._rewritten.items():
+            is_pruned = 0 < key < self.first_block
+            if not is_pruned:
+                rebuilding.rewrite_row(self._database, self._files, key, blob)
         self._database.sync()
         self._rewritten = {}
 
     def _stored_block(self, height: int) -> Block | None:
-        """Return the block of a height without a detached payload, or None if its row is deleted or damaged."""
-        with suppress(BlockDamaged):
+        """Return the block of a height without a detached payload, or None if it is pruned and has no intact row.
+
+        Raises:
+            BlockDamaged: The block is retained, but its row cannot be read.
+        """
+        try:
             return rows.read_row(self._database, height).final.block
-        return None
+        except BlockDamaged:
+            if height >= self.first_block:
+                raise
+            return None
 
     def _commit(self, blobs: dict[int, bytes], first_block: int, deleted_bytes: int) -> None:
         """Store blobs durably, and delete about `deleted_bytes` of the blocks below `first_block`."""
