@@ -119,8 +119,9 @@ def restore(path: Path, file: Path, trusted_hash: bytes | None, with_application
         "The application has the certified state."
         if kind
         else "Start your program now. It restores the snapshot, and stops if that is not the certified one.",
-        "If the chain is running, start the node: a validator votes again after the current leader's term. If all "
-        "nodes were lost, restore each from this file, and then run `bftkit genesis restart`.",
+        "If the chain makes blocks without this node, start it: a validator votes again after the current leader's "
+        "term. A validator that the chain needs, such as one of three, cannot: put its old data back, or else run "
+        "`bftkit genesis restart`. If all nodes were lost, first restore each from this file.",
     ]
     _report(f"Restored {home.name}.", summary, notes, as_json=as_json, is_state_proved=kind is not None)
 
