@@ -129,6 +129,8 @@ def test_only_a_home_has_a_watermark_by_default(tmp_path):
     assert read_config(file, genesis=genesis).watermark_dir is None
     (tmp_path / "node.key").touch()
     assert read_config(file, genesis=genesis).watermark_dir == tmp_path / "watermarks"
+    file.write_text('data_dir = "."')
+    assert read_config(file, genesis=genesis).watermark_dir is None
     file.write_text('watermark_dir = "elsewhere"')
     assert read_config(file, genesis=genesis).watermark_dir == tmp_path / "elsewhere"
     file.write_text('watermark_dir = "data/marks"')

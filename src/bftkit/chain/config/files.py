@@ -28,8 +28,9 @@ def read_config(path: str | os.PathLike[str], *, genesis: Genesis | None = None)
     """Read a node's configuration, and the genesis that it names.
 
     Relative paths start at the file's directory. `genesis` defaults to "genesis.toml", and `data_dir` to "data". If
-    the directory is a home, which has a `node.key`, `watermark_dir` defaults to "watermarks". The table `[application]`
-    is for the node software's own settings. A duration may have a unit, as in `leader_timeout_ms = "2s"`.
+    the directory is a home, which has a `node.key`, and is not within `data_dir`, `watermark_dir` defaults to
+    "watermarks". The table `[application]` is for the node software's own settings. A duration may have a unit, as in
+    `leader_timeout_ms = "2s"`.
 
     Args:
         path: The TOML file.
@@ -95,10 +96,16 @@ def _config_of(given: dict[str, Any], path: Path, genesis: Genesis) -> Validator
         values[name] = tuple(map(_from_hex, keys))
     if isinstance(table := values.get("state_sync"), dict):
         values["state_sync"] = _state_sync_of(with_numbers(table))
-    if "watermark_dir" in values or (path.parent / "node.key").exists(follow_symlinks=False):
-        values["watermark_dir"] = _path_in(values, "watermark_dir", "watermarks", path.parent)
     values |= {"genesis": genesis, "data_dir": _path_in(values, "data_dir", "data", path.parent)}
+    if "watermark_dir" in values or _keeps_watermarks(path.parent, values["data_dir"]):
+        values["watermark_dir"] = _path_in(values, "watermark_dir", "watermarks", path.parent)
     return ValidatorConfig(**values, **origin)
+
+
+def _keeps_watermarks(directory: Path, data_dir: Path) -> bool:
+    """Return whether a directory is a home that outlasts the data. Within `data_dir`, it would be lost with that."""
+    is_home = (directory / "node.key").exists(follow_symlinks=False)
+    return is_home and not directory.resolve().is_relative_to(data_dir.resolve())
 
 
 def _state_sync_of(table: dict[str, Any]) -> StateSync:

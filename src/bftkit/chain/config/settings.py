@@ -49,8 +49,8 @@ class ValidatorConfig:
         watermark_dir: A directory outside `data_dir`, in which the node notes how far its key has signed.
 
             With it, the node notices that `data_dir` was emptied or set back, and does not sign twice. In a home, which
-            has a `node.key` beside its `node.toml`, it defaults to "watermarks". With None, the node relies on its
-            peers.
+            has a `node.key` beside its `node.toml`, it defaults to "watermarks", unless `data_dir` contains the home.
+            With None, the node relies on its peers.
         engine: The engine that this validator wants, or None if it has no preference, which is "" in a file.
 
             A new value asks for a hot swap, which happens when more than two thirds of the power ask for the same
