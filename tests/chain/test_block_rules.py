@@ -106,6 +106,13 @@ def test_the_rules_alone_refuse_a_block_that_is_in_the_wrong_place(name):
     assert state.block_problem(INVALID[name](lone), (), lone.state, lone.genesis, lone.signatures.verify)
 
 
+def test_the_rules_alone_refuse_too_few_requests():
+    """Only they apply to a block for which others vouch, and an engine for crashes would run with fewer validators."""
+    lone = chain()
+    block = INVALID["too few requests"](lone)
+    assert state.block_problem(block, (), lone.state, lone.genesis, lone.signatures.verify)
+
+
 def test_a_block_from_the_future_gets_a_vote_when_its_time_has_come():
     lone = chain()
     block = lone.block(time_ms=WALL + 3 * TIMEOUT)

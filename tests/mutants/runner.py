@@ -417,8 +417,12 @@ def _since(started: float) -> float:
 
 
 def hunt_by_name(name: str) -> MutantResult:
-    """Look for the mutant of a name: what worker processes are given."""
-    return hunt(load_mutants()[name])
+    """Look for the mutant of a name: what worker processes are given. One that raises is stale, and hides no other."""
+    started = time.process_time()
+    try:
+        return hunt(load_mutants()[name])
+    except Exception as error:
+        return MutantResult(name, False, _since(started), finding=f"{type(error).__name__}: {error}", stale=True)
 
 
 def run_mutants(

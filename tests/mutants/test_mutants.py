@@ -283,6 +283,14 @@ def test_a_survivor_is_told():
     assert result.finding == ""
 
 
+def test_a_mutant_that_raises_is_stale_and_hides_no_other(monkeypatch):
+    unfit = mutant(MAY_VOTE, rewriting("no such code", ""), DirectCheck(lambda: None))
+    monkeypatch.setitem(load_mutants(), "unfit", unfit)
+    first, second = run_mutants(["unfit", QUICK[0]])
+    assert (first.caught, first.stale, second.caught) == (False, True, True)
+    assert "0 times" in first.finding
+
+
 def test_several_are_hunted_in_their_order_and_told_as_they_are_found():
     told = []
     results = run_mutants(QUICK[:3], progress=told.append)

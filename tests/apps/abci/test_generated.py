@@ -245,6 +245,11 @@ async def check_websocket(node, body: bytes) -> None:
     assert len(body) < 16, "only a message that is too short for a request closes the WebSocket"
 
 
+def test_a_long_identifier_is_not_repeated():
+    with idle_node() as (node, run):
+        run(check_post, node, "", json.dumps({"id": "x" * LONG, "method": "health"}).encode())
+
+
 @pytest.mark.parametrize("way", ["post", "form", "websocket"])
 def test_every_request_gets_a_short_and_well_formed_reply(way):
     with idle_node() as (node, run):

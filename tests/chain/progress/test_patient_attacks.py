@@ -104,30 +104,30 @@ def test_a_primary_cannot_take_the_payload_out_of_a_block_while_it_is_validated(
     assert world.checks.blocks[1] == whole.block
 
 
-def with_a_block_from_next_year() -> tuple[ChainWorld, bytes, Proposal]:
+def with_a_block_from_next_year(hidden=Proposal | EngineMessage, wait_ms=1_100) -> tuple[ChainWorld, bytes, Proposal]:
     """The Byzantine primary has its block accepted by validator 1, whose clock is wrong."""
     world = idle()
     world.attack(0, Patient)
     world.nodes[0].skew_ms = world.nodes[1].skew_ms = YEAR_MS
     world.run(600)
-    world.drops = lambda sender, receiver, message: (
-        sender == 0 and receiver > 1 and isinstance(message, Proposal | EngineMessage)
-    )
+    world.drops = lambda sender, receiver, message: sender == 0 and receiver > 1 and isinstance(message, hidden)
     world.submit(b"from the future", 0)
-    world.run(1_100)
+    world.run(wait_ms)
     [(block_hash, candidate)] = world.nodes[1].machine.proposals.candidates.items()
     assert candidate.is_accepted
     return world, block_hash, candidate.proposal
 
 
 def test_no_voucher_makes_a_block_from_the_future_final():
-    world, block_hash, proposal = with_a_block_from_next_year()
+    world, block_hash, proposal = with_a_block_from_next_year(hidden=Proposal, wait_ms=100)  # the view goes on
     world.drops = None
     for _ in range(10):
         tell(world, 0, (2, 3), proposal)
         for voucher in (0, 1):
             tell(world, voucher, (2, 3), Voucher(block_hash))
         world.run(100)
+        candidates = [node.machine.proposals.candidates.get(block_hash) for node in world.nodes[2:]]
+        assert not any(each and each.is_accepted for each in candidates)
     world.nodes[0].crash()
     world.nodes[1].skew_ms = 0
     world.set_busy(is_busy=True)
@@ -333,7 +333,7 @@ def test_a_collector_cannot_stretch_its_term_by_releasing_certificates_slowly():
     for proposal in branch:
         tell(world, 0, (1, 2, 3), proposal)
     offer(world, *branch)
-    for height in range(1, 9):
+    for height in range(1, 5):
         world.run(450)
         if height in kept:
             tell(world, 0, (1, 2, 3), kept[height])

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from bftkit import StorageError
+from bftkit.apps.abci.rpc import server
 from bftkit.apps.abci.store import Database
 from tests.apps.abci import (
     test_call_order as call_order,
@@ -87,7 +88,8 @@ def _awaits_a_long_response() -> None:
 
 
 def _with_any_identifier(original: Any) -> Any:
-    return msgspec.defstruct("Request", [("id", int | str | None, None)], bases=(original,))
+    request = msgspec.defstruct("Request", [("id", int | str | None, None)], bases=(server._Request,))
+    return msgspec.json.Decoder(request | list[request]).decode
 
 
 _BLOCKS = fails(generated.test_the_mempool_the_proposer_and_the_voters_agree_on_what_fits_into_a_block, "0.38")
@@ -195,8 +197,8 @@ MUTANTS = (
     Mutant(
         "abci: a request's identifier has any length",
         "A client cannot make the node keep and repeat a long string.",
-        "bftkit.apps.abci.rpc.server:_Request",
+        "bftkit.apps.abci.rpc.server:_decode_requests",
         _with_any_identifier,
-        fails(generated.test_every_request_gets_a_short_and_well_formed_reply, "post"),
+        fails(generated.test_a_long_identifier_is_not_repeated),
     ),
 )

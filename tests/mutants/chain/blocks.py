@@ -81,8 +81,7 @@ MUTANTS = (
         "a swap needs the requests of more than two thirds",
         "formats.state:requests_problem",
         answering(None),
-        _INVALID,
-        "too few requests",
+        blocks.test_the_rules_alone_refuse_too_few_requests,
     ),
     broken(
         "new validators end the epoch",

@@ -58,7 +58,7 @@ def _forgetting_a_begun_block(original):
 
 def _skipping_any_view(original):
     def is_absent(self, state, ordering, *, is_block_due):
-        in_first_view = SimpleNamespace(view=0, leader=ordering.leader, ordered=ordering.ordered)
+        in_first_view = SimpleNamespace(view=0, leader=ordering.leader, ordered=ordering.ordered, names_parents=False)
         return original(self, state, in_first_view, is_block_due=is_block_due)
 
     return is_absent

@@ -85,7 +85,7 @@ _CATCHING_UP = (
         f"{_CATCH_UP}._piece_holders",
         _asking_only_peers_that_are_ahead,
         hostile.test_a_leader_cannot_keep_a_request_by_making_it_count_as_lost,
-        "hotstuff",
+        "pbft",
         hostile.KeepsAllPayloads,
     ),
     broken(

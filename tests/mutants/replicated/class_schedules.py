@@ -54,7 +54,7 @@ _RULES = [
     ("a change needs the threshold", _GOVERNANCE + "Governance._approve", "(digest) - 1", "(digest) - 3",
      "byzantine"),
     ("an upgrade waits for the validators", _GOVERNANCE + "Charter.confirmed_schema", " or self.missing()", "",
-     "calm"),
+     "all(quorums)", "True", "calm"),
     ("a change takes effect despite a false confirmation", _GOVERNANCE + "Charter.confirmed_schema",
      " if key not in change.without]", "]", "byzantine"),
 ]

@@ -41,7 +41,7 @@ class _Machine(Replicated):
     @command
     def apply(self, data: bytes) -> bytes:
         if data == b"address":
-            raise ValueError(id(self))
+            raise ValueError(object.__repr__(self))
         if data == b"memory":
             raise MemoryError
         return b"%d" % self._depth()

@@ -296,11 +296,11 @@ def test_built_in_calls_neither_use_nor_free_the_room_of_the_others():
     assert runs(WRITE, "ann") and runs(encode_call(Governance.approve, None), "ann")
 
 
-def test_a_call_that_replaces_a_longer_built_in_one_makes_no_usage_negative():
+def test_a_built_in_call_that_replaces_a_longer_result_makes_no_usage_negative():
     chain = Blocks()
-    chain.run(chain.signed(chain.new_call(b"\x91\xa8bftkit.x", lane="one")))
+    chain.run(chain.signed(chain.new_call(encode_call(Diary.zeros, 1_000), lane="one")))
     with contextlib.suppress(OverflowError):
-        chain.run(chain.signed(chain.new_call(lane="one", number=2)))
+        chain.run(chain.signed(chain.new_call(b"\x91\xa8bftkit.x", lane="one", number=2)))
     assert chain.state.committed.header.height == 2
 
 

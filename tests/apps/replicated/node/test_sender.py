@@ -143,6 +143,18 @@ async def test_a_timeout_says_whether_the_command_may_still_run():
         assert (script.sent[1], script.outcomes[b"never sent"]) == ([b"a"], NotAccepted)
 
 
+async def test_a_command_is_not_sent_after_its_caller_is_cancelled():
+    async with scripted() as script:
+        await script.order(b"first")
+        async with anyio.create_task_group() as callers:
+            callers.start_soon(script.sender.order, Call("", "lane", 1, 1, b"never sent"), PATIENCE_S)
+            await anyio.wait_all_tasks_blocked()
+            callers.cancel_scope.cancel()
+        await script.order(b"a")
+        await script.execute(0)
+        assert script.sent[1] == [b"a"]
+
+
 async def test_closing_ends_all_calls():
     async with scripted() as script:
         await script.order(b"sent")
