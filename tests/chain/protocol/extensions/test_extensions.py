@@ -335,17 +335,17 @@ class MoodyLedger(OracleLedger):
         return context.extensions.validators.is_quorum(kept)
 
 
-def moody(validators=4) -> OracleWorld:
+def moody(validators=4, **rules) -> OracleWorld:
     def prepare(world):
         for node in world.nodes:
             node.ledger.__class__ = MoodyLedger
 
-    return oracles("pbft", (1,) * validators, prepare, as_cometbft=True, term_ms=0, block_interval_ms=1_000)
+    return oracles("pbft", (1,) * validators, prepare, as_cometbft=True, term_ms=0, block_interval_ms=1_000, **rules)
 
 
-def insisting(validators, liars) -> OracleWorld:
+def insisting(validators, liars, **rules) -> OracleWorld:
     """Return a chain that needs a quorum of extensions for each block, and whose liars send junk."""
-    world = moody(validators)
+    world = moody(validators, **rules)
     for node in world.nodes:
         node.ledger.insists_for = tuple(world.keys)
     for instance in liars:
@@ -424,8 +424,9 @@ def test_by_cometbfts_rules_junk_does_not_stand_in_for_a_validator_without_a_fee
 
 
 @pytest.mark.slow
-def test_by_cometbfts_rules_late_junk_does_not_end_the_requests_for_lost_extensions():
-    world = insisting(7, liars=[5, 6])
+@pytest.mark.parametrize("rules", [{}, {"max_payload_bytes": 1_700}], ids=["much room", "little room"])
+def test_by_cometbfts_rules_late_junk_does_not_displace_extensions_that_were_lost(rules):
+    world = insisting(7, liars=[5, 6], **rules)
     height, losers = world.checks.height + 2, [3, 4]
     for node in world.nodes:
         node.ledger.prunes = True

@@ -50,6 +50,8 @@ class _Wait:
     held_at: int | None = None
     """Since when the block's commit has waited."""
     released_at: int = 0
+    has_failed: bool = False
+    """Whether a block of this leader has failed under CometBFT's rules."""
     needs_refused: bool = False
     """Whether refused extensions count, because a block of this leader has failed without a correct validator's."""
 
@@ -87,8 +89,9 @@ class Gathering:
 
     def on_block_failed(self, last_height: int) -> None:
         """Note that this leader has made no acceptable block with the extensions that it had for a height."""
-        if self._rules.as_cometbft and last_height == self._pool.last.height and self._has_refused_correct():
-            self._wait.needs_refused = True
+        if self._rules.as_cometbft and last_height == self._pool.last.height:
+            self._wait.has_failed = True
+            self._wait.needs_refused = self._has_refused_correct()
 
     def _has_refused_correct(self) -> bool:
         """Return whether the application has refused more data than Byzantine validators can send.
@@ -171,13 +174,15 @@ class Gathering:
             return None
         table = self._pool.last
         keys = self._usable(Verdict.ACCEPTED)
-        if not self._is_enough(keys):
+        is_verified = self._is_enough(keys)
+        if not is_verified:
             keys = self._usable(Verdict.ACCEPTED, Verdict.LATE)
         if not self._is_enough(keys) and self._is_enough(with_refused := self._usable(*self._counting)):
             keys = with_refused
         if not (self._is_enough(keys) or self._rules.as_cometbft):
             return None
-        keys = self._fitting(keys, state.parameters.max_payload_bytes // PAYLOAD_DIVISOR)
+        if is_verified or not self._wait.has_failed:  # otherwise the shortest may be junk, which the application drops
+            keys = self._fitting(keys, state.parameters.max_payload_bytes // PAYLOAD_DIVISOR)
         block_hash = state.certificate.block_hash
         return Extensions(table.validators, tuple(table.extension(key, block_hash) for key in sorted(keys)))
 
