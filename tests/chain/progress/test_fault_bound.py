@@ -1,12 +1,20 @@
 """A chain under an engine that tolerates less than a fifth: its margin, its swaps, and the halt beyond the bound."""
 
+from itertools import product
+
 import pytest
 
+from benchmarks.conditions import Conditions, LoadedWorld
 from bftkit.chain.formats.block import EngineChoice
+from bftkit.chain.formats.messages import EngineMessage, Proposal
+from bftkit.chain.formats.slices import UNIT_BYTES, slice_of
 from bftkit.chain.protocol.health.status import status_of
+from bftkit.core.ids import canonical
 from bftkit.errors import LogLost
 from bftkit.testing.simulator.lost_data import DataLoss
+from bftkit.testing.simulator.strategies import Strategy, forge
 from bftkit.testing.simulator.world import ChainWorld
+from bftkit_minimmit.messages import Proposal as EngineProposal
 from bftkit_minimmit.views import MAX_LEAD
 from tests.chain.worlds import EXACT, running
 
@@ -123,3 +131,23 @@ def test_a_key_that_the_engine_needs_reports_its_lost_log():
     node.may_halt = True
     DataLoss(world, node, world.environment.choices.random("loss")).strike()
     world.expect("the error", lambda: isinstance(node.error, LogLost))
+
+
+def test_endless_slices_of_an_earlier_leader_do_not_keep_its_notarized_block_from_being_fetched():
+    """It shows the block to three. The other two are too few to skip its view, and each later block needs them."""
+
+    class ShowsToThree(Strategy):
+        def on_tick(self, machine, epoch):
+            proposal = canonical(forge(machine, bytes(100_000)))
+            for victim, offset in product((1, 2), (0, UNIT_BYTES)):
+                world.network.send(0, victim, slice_of(proposal, offset, UNIT_BYTES))
+
+        def delay_ms(self, machine, peer, message):
+            if isinstance(message, EngineMessage):
+                return 0 if isinstance(machine.ordering.codec.decode(message.data), EngineProposal) else None
+            return None if isinstance(message, Proposal) and peer in world.keys[1:3] else 0
+
+    world = LoadedWorld(6, "minimmit", Conditions(delay_ms=10), length=100, block_interval_ms=200, depth=8)
+    world.attack(0, ShowsToThree)
+    while world.now_ms < 5_000:
+        world.next_block(within_ms=2_500)

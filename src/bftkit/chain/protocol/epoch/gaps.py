@@ -30,6 +30,8 @@ class Gaps:
         """The needed blocks that were missing at the last tick, and their parents."""
         self._decided_missing_since: int | None = None
         """Since when a block that is ordered or certified has been among them."""
+        self._inherited_overdue_at: dict[bytes, int] = {}
+        """When the missing block on which the engine builds is asked for, whatever is arriving."""
         self._begun: dict[bytes, None] = {}
         """The detached blocks that have been needed. Only these cost more than their own bytes."""
 
@@ -40,6 +42,20 @@ class Gaps:
             self._decided_missing_since = None
         elif self._decided_missing_since is None:
             self._decided_missing_since = self._clock.now
+        inherited = self._missing_roots([self._ordering.inherited.hash]) if self._missing else ()
+        overdue_at = self._clock.now + self._pace.timeout_ms
+        self._inherited_overdue_at = {root: self._inherited_overdue_at.get(root, overdue_at) for root in inherited}
+
+    def _is_overdue(self) -> bool:
+        """Return whether a block has been missing for so long that an arriving proposal is no excuse.
+
+        Otherwise a leader could fail all its successors with slices that never end. A block that is not decided may
+        have reached only the fastest validators, so it gets more time.
+        """
+        now, since = self._clock.now, self._decided_missing_since
+        if since is not None and now >= since + self._pace.timeout_ms // TICKS_PER_TIMEOUT:
+            return True
+        return any(now >= overdue_at for overdue_at in self._inherited_overdue_at.values())
 
     def _missing_roots(self, targets: Iterable[bytes]) -> set[bytes]:
         state = self._proposals.state
@@ -81,16 +97,14 @@ class Gaps:
         asked first, because it could make the request count as lost again and again, and so keep it.
 
         No block is asked for while a proposal of a recent leader is arriving, which is probably that block. Once the
-        block is decided, that excuse lasts for a quarter of the timeout.
+        block is decided, that excuse lasts for a quarter of the timeout, and once the engine builds on it, for a whole.
         """
         proposals = self._proposals
         if not (proposals.may_have_detached or self._missing):
             return []
         leader = self._ordering.leader
-        since = self._decided_missing_since
-        is_overdue = since is not None and self._clock.now >= since + self._pace.timeout_ms // TICKS_PER_TIMEOUT
         is_arriving = any(map(arrivals.is_sending_blocks, self._ordering.recent_leaders()))
-        missing = self._missing if is_overdue or not is_arriving else set()
+        missing = self._missing if not is_arriving or self._is_overdue() else set()
         if not (proposals.may_have_detached or missing):
             return []
         return self._wants(proposals.decided(), missing, None) or self._wants(proposals.targets(), missing, leader)
