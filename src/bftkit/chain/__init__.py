@@ -95,6 +95,7 @@ lazy from .tools.data_check import (
     create_watermark as create_watermark,
     read_watermark as read_watermark,
 )
+lazy from .tools.fault_bound import check_fault_bound as check_fault_bound
 lazy from .tools.inspection import (
     LogDamage as LogDamage,
     LogReport as LogReport,

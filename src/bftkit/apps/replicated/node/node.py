@@ -35,6 +35,7 @@ from bftkit.apps.replicated.node.events import EventBlock, EventFeed, TypedEvent
 from bftkit.apps.replicated.node.failure_log import FailureLog
 from bftkit.apps.replicated.node.founding import first_change, parse_skip
 from bftkit.apps.replicated.node.readers import Readers
+from bftkit.apps.replicated.node.readiness import require_running
 from bftkit.apps.replicated.node.sender import Chain, Sender
 from bftkit.apps.replicated.node.state import DATABASE_FILE, FirstState, Outcome, Restoring, State
 from bftkit.apps.replicated.node.transaction import (
@@ -83,6 +84,9 @@ RESTORE_POLL_S = 0.05
 
 CONFIRMATION_S = 2.0
 """How long a node waits for the block with its confirmation of a change, before it sends a current one, in seconds."""
+
+RECONSIDER_S = 1.0
+"""The time after which a node looks again whether enough validators run for the pending change, in seconds."""
 
 
 class _Application(ClassApplication):
@@ -669,18 +673,21 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
         return await _once_restored(partial(self._readers.run, "\0events", partial(self._state.events, after)))
 
     async def _confirm_changes(self, sender: Sender, key: bytes) -> None:
-        """Admit the validators of a pending change as peers, and confirm the change if this node can run it."""
+        """Admit the validators of a pending change as peers, and confirm it while the chain could go on after it."""
         lanes = LanePool()
         while True:
             has_duties, charter = self._has_duties, self._state.committed.charter
             following = charter.validators_after(charter.pending) if charter.pending else {}
             self.validator.expect_validators([key for key in following if key not in charter.validators])
-            if (change := charter.pending) and key in charter.confirmers():
+            is_asked = key in charter.confirmers()
+            if is_asked and (change := charter.pending):
                 try:
                     try:
-                        running = self.validator.status().engine
+                        status = self.validator.status()
+                        running = status.engine
                         options = change.engine_options if change.engine else msgspec.json.decode(running.options)
                         self.validator.check_engine(change.engine or running.name, options, following)
+                        require_running(charter, status, self.validator.config.genesis)
                         command = await _in_thread(partial(self._application.confirmation, key))
                     except ConfigurationError as error:
                         self._log.note_trouble(
@@ -692,9 +699,10 @@ class Node(TypedProofs, TypedEvents, anyio.AsyncContextManagerMixin):
                 except ClientError, TransactionRejected:  # no quorum has ordered it, or the change has ended
                     await anyio.sleep(TIMER_POLL_S[0])
                     continue
-            while self._state.committed.charter is charter:
-                await has_duties.wait()
-                has_duties = self._has_duties
+            with anyio.move_on_after(RECONSIDER_S if is_asked else None):
+                while self._state.committed.charter is charter:
+                    await has_duties.wait()
+                    has_duties = self._has_duties
 
     async def _write_state(self) -> None:
         """Write the blocks that the state holds in memory."""

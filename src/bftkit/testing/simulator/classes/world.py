@@ -9,9 +9,11 @@ from bftkit.apps.replicated.execution.lanes import Call
 from bftkit.apps.replicated.execution.limits import Limits
 from bftkit.apps.replicated.model.machine import interface_of
 from bftkit.apps.replicated.model.replicated import Replicated
+from bftkit.apps.replicated.node.readiness import require_running
 from bftkit.apps.replicated.node.state import FirstState
 from bftkit.apps.replicated.node.transaction import DEFAULT_LIFETIME_MS, Transaction, check, decode_payload, sign
 from bftkit.chain.protocol.events import Submitted, Woken
+from bftkit.chain.protocol.health.status import status_of
 from bftkit.chain.protocol.settings import MempoolRules, StateSync
 from bftkit.errors import ConfigurationError
 from bftkit.signatures import SigningKey
@@ -163,12 +165,22 @@ class ClassWorld(ChainWorld):
                 continue
             if node.committed.is_due(node.wall_ms()):
                 node.submit(Woken())
-            try:
-                command = node.ledger.application.confirmation(node.key)
-            except ConfigurationError:  # the node lacks the next version
-                continue
-            if command is not None and node.is_correct:
+            if node.is_correct and (command := self._answer_to_change(node)) is not None:
                 node.submit(Submitted(self.sign(node.key, "", [self.new_call(command)])))
+
+    def _answer_to_change(self, node: ClassNode) -> bytes | None:
+        """Return the command with which a node confirms the pending change or withdraws that, if it has one to send."""
+        charter, application = node.committed.charter, node.ledger.application
+        if node.machine is None or node.key not in charter.confirmers():
+            return None
+        try:
+            require_running(charter, status_of(node.machine), self.genesis)
+        except ConfigurationError:
+            return application.withdrawal(node.key)
+        try:
+            return application.confirmation(node.key)
+        except ConfigurationError:  # the node lacks the next version
+            return None
 
 
 def _advance(process: Process, value: Any) -> Wait | None:
