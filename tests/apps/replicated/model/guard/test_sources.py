@@ -254,6 +254,22 @@ def test_a_log_record_that_never_ends_is_dropped(tmp_path, caplog):
     assert [each.message[:24] for each in caplog.records] == ["a log record is dropped:"] * 2
 
 
+@pytest.mark.parametrize("options", ["extra={'name': 'tea'}", "item='tea'"])
+def test_a_log_record_that_raises_is_dropped(tmp_path, caplog, options):
+    hosted = Hosted(load(tmp_path, f"value = log.info('sold', {options})", LOGGED))
+    for level in ("ERROR", "INFO"):
+        with caplog.at_level(level):
+            assert act(hosted) == "None"
+    assert [each.message[:24] for each in caplog.records] == ["a log record is dropped:"]
+
+
+def test_a_branch_on_the_log_level_is_alike_on_all_nodes(tmp_path, caplog):
+    hosted = Hosted(load(tmp_path, "value = log.isEnabledFor(logging.DEBUG), log.isEnabledFor(logging.INFO)", LOGGED))
+    for level in ("ERROR", "DEBUG"):
+        with caplog.at_level(level):
+            assert act(hosted) == "(False, True)"
+
+
 def test_a_log_record_caches_no_unguarded_value(tmp_path, caplog):
     cached = "    @functools.cached_property\n    def tags(self): return ''.join(set('fedcbagh'))\n"
     before = f"{LOGGED}{cached}    def __str__(self): return self.tags\n"

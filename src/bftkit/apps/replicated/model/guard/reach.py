@@ -34,7 +34,7 @@ from bftkit.apps.replicated.model.guard.constants import Varying, varying_among
 from bftkit.apps.replicated.model.guard.ordered_sets import attributes_of
 from bftkit.apps.replicated.model.guard.ownership import is_own_module
 from bftkit.apps.replicated.model.guard.rewriting import Suspects, rewritten, set_apart
-from bftkit.apps.replicated.model.guard.screening import CACHE, LOGGING_NAMES, contents_of, is_suspect
+from bftkit.apps.replicated.model.guard.screening import CACHE, LEVEL_TEST, LOGGING_NAMES, contents_of, is_suspect
 from bftkit.apps.replicated.model.guard.sources import ATTRIBUTE_NAMES
 from bftkit.apps.replicated.model.objects import perform_lazy_imports
 
@@ -127,7 +127,7 @@ class _Reach:
         self.functions: list[FunctionType] = []
         self.cached: set[Any] = set()
         """The functions behind a cache that the application does not call itself, so that a call cannot renew it."""
-        self.attributes: set[str] = {*ATTRIBUTE_NAMES, *LOGGING_NAMES}
+        self.attributes: set[str] = {*ATTRIBUTE_NAMES, *LOGGING_NAMES, LEVEL_TEST}
         """The names of the attributes that may need screening."""
         self.varying: set[Varying] = set()
         """The attributes of modules and classes that differ between nodes."""

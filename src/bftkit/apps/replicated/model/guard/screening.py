@@ -18,7 +18,7 @@ import msgspec
 from bftkit.apps.replicated.execution.error_codes import ErrorCode
 from bftkit.apps.replicated.execution.meter import Meter, current_meter, remaining_steps, stop
 from bftkit.apps.replicated.model.guard.constants import Varying
-from bftkit.apps.replicated.model.guard.log_records import run_for_log
+from bftkit.apps.replicated.model.guard.log_records import is_enabled_in_a_command, run_for_log
 from bftkit.apps.replicated.model.guard.ordered_sets import ORDERED_TYPES, as_ordered, in_order, is_unordered
 from bftkit.apps.replicated.model.guard.shuffled_keys import first_keys_of, has_keys_of_set
 from bftkit.apps.replicated.model.guard.sources import Source, source_of
@@ -31,6 +31,9 @@ LARGE_CONSTANT: Final = 1_000
 
 LOGGING_NAMES: Final = "critical", "debug", "error", "exception", "fatal", "info", "log", "warn", "warning"
 """The functions of `logging` and the methods of its loggers that write a record."""
+
+LEVEL_TEST: Final = "isEnabledFor"
+"""The method by which a call could learn the log level of its node."""
 
 _MAPPINGS, _SEQUENCES = (dict, frozendict, MappingProxyType, defaultdict, OrderedDict, Counter), (list, tuple)
 _LOGGERS = logging.Logger, logging.LoggerAdapter
@@ -84,7 +87,7 @@ def _needs_sorting(value: Any) -> bool:
 
 
 def _has_stand_in(value: Any) -> bool:
-    is_replaced = value is set or value is frozenset or value is getattr or _writes_log(value)
+    is_replaced = value is set or value is frozenset or value is getattr or _writes_log(value) or _tests_level(value)
     return is_replaced or source_of(value) is not None or any(_forbidden_defaults(value))
 
 
@@ -92,6 +95,11 @@ def _writes_log(value: Any) -> bool:
     if type(value) is MethodType:
         return isinstance(value.__self__, _LOGGERS) and getattr(value, "__name__", "") in LOGGING_NAMES
     return type(value) is FunctionType and value.__module__ == "logging" and value.__name__ in LOGGING_NAMES
+
+
+def _tests_level(value: Any) -> bool:
+    is_of_logger = type(value) is MethodType and isinstance(value.__self__, _LOGGERS)
+    return is_of_logger and getattr(value, "__name__", "") == LEVEL_TEST
 
 
 def _forbidden_defaults(value: Any) -> Iterator[tuple[int, str, Any]]:
@@ -210,6 +218,8 @@ def _stand_in(function: Callable[..., Any], meter: Meter) -> Any:
         return _screened_getattr
     if _writes_log(function):
         return partial(run_for_log, function)
+    if meter.is_replicated and _tests_level(function):
+        return is_enabled_in_a_command
     if type(function) is MethodType and id(function.__func__) in _constants:
         return MethodType(_stand_in_for_constant(function.__func__, meter), function.__self__)
     if meter.is_replicated and not isinstance(function, type) and (source := source_of(function)) is not None:
