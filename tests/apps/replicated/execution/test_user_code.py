@@ -93,6 +93,7 @@ class Silent(Rejected):
         (ExceptionGroup("two", [KeyError(), OSError()]), CommandFailure("ExceptionGroup")),
         (RecursionError(), CommandFailure("RecursionError")),
         (StopIteration(), CommandFailure("StopIteration")),
+        (SystemExit(3), CommandFailure("SystemExit")),
     ],
 )
 def test_an_exception_is_the_result_of_its_command_alone(error, failure):
@@ -118,10 +119,9 @@ def test_a_result_of_another_type_is_a_type_error(wrong):
         FileNotFoundError(errno.ENOENT, "gone"),
         ModuleNotFoundError("numpy"),
         SystemError(),
-        SystemExit(3),
         KeyboardInterrupt(),
         ExceptionGroup("deep", [KeyError(), ExceptionGroup("inner", [MemoryError()])]),
-        BaseExceptionGroup("mixed", [KeyError(), SystemExit()]),
+        BaseExceptionGroup("mixed", [KeyError(), KeyboardInterrupt()]),
     ],
 )
 def test_an_exception_that_may_concern_one_machine_alone_stops_the_node(error):

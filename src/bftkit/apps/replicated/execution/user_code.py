@@ -2,7 +2,7 @@
 
 All nodes execute the same command in the same state, so they all see the same exception. It becomes the command's
 result, and execution continues. A node stops only for exceptions that may be specific to its machine, such as memory
-exhaustion, disk failure or process exit.
+exhaustion or disk failure.
 """
 
 import errno
@@ -376,7 +376,7 @@ def is_local(error: BaseException) -> bool:
 
 def _concerns_machine(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):  # `except*` may group `CallStopped`; `is_local` judges the other members
-        return any(isinstance(each, SystemExit | GeneratorExit) for each in error.exceptions)
+        return any(isinstance(each, GeneratorExit) for each in error.exceptions)
     if isinstance(error, OSError):
         # `datetime.fromtimestamp` reports a large argument as EOVERFLOW, on every machine.
         return isinstance(error.errno, int) and error.errno in errno.errorcode and error.errno != errno.EOVERFLOW
@@ -384,7 +384,9 @@ def _concerns_machine(error: BaseException) -> bool:
         return any(action == "error" and isinstance(error, kind) for action, _, kind, *_ in warnings.filters)
     if type(error).__module__ == "sqlite3":
         return getattr(error, "sqlite_errorname", "").removeprefix("SQLITE_").startswith(_SQLITE_FAULTS)
-    return isinstance(error, MemoryError | ImportError | SystemError) or not isinstance(error, Exception | CallStopped)
+    if isinstance(error, MemoryError | ImportError | SystemError):
+        return True
+    return not isinstance(error, Exception | CallStopped | SystemExit)
 
 
 def _is_unknown_zone(error: BaseException) -> bool:
