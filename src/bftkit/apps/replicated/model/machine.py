@@ -131,8 +131,16 @@ class Interface:
     def guard(self) -> None:
         """Guard the application's own code, once. A program that only calls the class does not need that."""
         if not self._is_guarded:
-            guard_classes((part.owner for part in self.parts), self._value_classes())
+            entries = [each.__name__ for each in self._methods_of_blocks()]
+            guard_classes((part.owner for part in self.parts), self._value_classes(), entries)
             self._is_guarded = True
+
+    def _methods_of_blocks(self) -> Iterator[Callable[..., Any]]:
+        yield from (each.method for each in self.part_of if not each.is_query)
+        yield from (check for checks in self.checks.values() for _, check in checks)
+        yield from (hook for _, _, hook in (*self.hooks, *self.evidence_hooks))
+        if self.migration is not None:
+            yield self.migration
 
     def require_constant_defaults(self) -> None:
         """Raise ConfigurationError if the default of a field or of an attribute differs between processes."""

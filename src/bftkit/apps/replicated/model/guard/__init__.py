@@ -6,6 +6,7 @@ or the environment. Start with `reach.py`.
 
 * `reach.py`: finds the application's own functions, and guards them.
 * `ownership.py`: which modules are the application's own.
+* `failed_imports.py`: refuses a class whose commands need a lazy import that fails.
 * `rewriting.py`: adds the counting and the screening to one function.
 * `screening.py`: what a call gets in place of a value that could differ between nodes.
 * `log_records.py`: the meter for what runs inside a call of a logger.

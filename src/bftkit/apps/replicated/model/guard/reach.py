@@ -31,6 +31,7 @@ import msgspec
 
 from bftkit.apps.replicated.execution.meter import run_apart, run_cached
 from bftkit.apps.replicated.model.guard.constants import Varying, varying_among
+from bftkit.apps.replicated.model.guard.failed_imports import Uses, require_imports
 from bftkit.apps.replicated.model.guard.ordered_sets import attributes_of
 from bftkit.apps.replicated.model.guard.ownership import is_own_module
 from bftkit.apps.replicated.model.guard.rewriting import Suspects, rewritten, set_apart
@@ -60,18 +61,28 @@ _guarded: WeakKeyDictionary[FunctionType, _Guarded] = WeakKeyDictionary()
 _lock = threading.RLock()
 
 
-def guard_classes(owners: Iterable[type], value_classes: Iterable[type]) -> None:
-    """Guard all own functions that can be reached from a class and its parts, or from the classes of their values."""
+def guard_classes(owners: Iterable[type], value_classes: Iterable[type], entries: Iterable[str]) -> None:
+    """Guard all own functions that can be reached from a class and its parts, or from the classes of their values.
+
+    Args:
+        owners: The class and its parts.
+        value_classes: The classes in their rows, arguments, results and events.
+        entries: The names of the methods that a block runs.
+
+    Raises:
+        ConfigurationError: One of those methods needs a lazy import that fails.
+    """
     with _lock:
         reach = _Reach(list(owners), list(value_classes))
-        for function in reach.functions:
-            _guard(function, reach)
+        require_imports(entries, reach.functions)
+        for each in reach.functions:
+            _guard(each, reach)
 
 
-def _guard(function: FunctionType, reach: _Reach) -> None:
+def _guard(uses: Uses, reach: _Reach) -> None:
+    function, names, variables = uses.function, uses.names, uses.variables
     record = _guarded.setdefault(function, _Guarded(function.__code__))
-    names = {name for code in _nested(record.original) for name in code.co_names}
-    variables, module = list(_variables(function, record.original)), str(function.__globals__.get("__name__"))
+    module = str(function.__globals__.get("__name__"))
     scope = function.__qualname__.removesuffix(".__init__" if record.original.co_filename == "<string>" else "")
     defaults = (varying_among([each], module, scope, each[1]) for each in variables if isinstance(each[1], _UNIQUE))
     varying = frozenset(varying_among(variables, module, "", None))  # first, because `is_suspect` needs the analysis
@@ -124,7 +135,7 @@ class _Reach:
     def __init__(self, owners: list[type], value_classes: list[type]) -> None:
         bases = (base for each in owners for base in each.__mro__ if base is each or isinstance(base, type(each)))
         self._packages = {name for each in bases for name in (_package_of(each), each.__module__.partition(".")[0])}
-        self.functions: list[FunctionType] = []
+        self.functions: list[Uses] = []
         self.cached: set[Any] = set()
         """The functions behind a cache that the application does not call itself, so that a call cannot renew it."""
         self.attributes: set[str] = {*ATTRIBUTE_NAMES, *LOGGING_NAMES, LEVEL_TEST}
@@ -225,9 +236,11 @@ class _Reach:
             return self._called_indirectly([getattr(function, "__wrapped__", None), *registered])
         if (module := sys.modules.get(function.__globals__.get("__name__", ""))) is not None:
             perform_lazy_imports(module)  # or only a warm node would see what the function's names stand for
-        self.functions.append(function)
-        self._names.update(name for each in _nested(code) for name in each.co_names)
-        values = [value for _, value in _variables(function, code)]
+        names = frozenset(name for each in _nested(code) for name in each.co_names)
+        uses = Uses(function, names, list(_variables(function, code)))
+        self.functions.append(uses)
+        self._names.update(names)
+        values = [value for _, value in uses.variables]
         if any(each is globals for each in values):  # as in `globals()[f"on_{kind}"]`
             values += self._noted(function.__globals__.copy())
         return [*values, *vars(function).values(), *self._imported_by(function, code)]
