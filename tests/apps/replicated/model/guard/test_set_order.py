@@ -36,6 +36,23 @@ REFUSED = [
     "class K:\n    T = S\n    @classmethod\n    def f(cls): return list(cls.T)\nZ = K.f()",
     "@functools.cache\ndef f(items=S): return list(items)\nZ = f()",
     "Z = hash('a')",
+    "Z = {len(c): c for c in S}",
+    "Z = dict((len(c), c) for c in S)",
+    "Z = {a: b for a in S for b in S}",
+    "Z = {}\nfor c in S:\n    size = len(c)\n    Z[size] = c",
+    "Z = {}\nfor c in S: Z.setdefault(len(c), c)",
+    "Z = {}\nfor c in S:\n    row = Z.setdefault(len(c), [])\n    row.append(c)",
+    "Z = {}\ndef note(c): Z[len(c)] = c\nfor c in S: note(c)",
+    "def f(items): return {len(c): c for c in items}\nY = f({'a', 'bb'})\nZ = f(S)",
+    "def f():\n    own = {'z'}\n    own.update(S)\n    return sorted(own, key=len)\nZ = f()",
+    "Y = list(S)\nZ = sorted(S, key=Y.index)",
+    "import re\nZ = re.compile('|'.join(S))",
+    "Z = enum.Enum('Z', list(S))",
+    "Z = list(set('abc').difference('a'))",
+    "Z = list(itertools.chain.from_iterable([S, S]))",
+    "import graphlib\nZ = [*graphlib.TopologicalSorter({'z': S}).static_order()]",
+    "class K(enum.Enum):\n    ALL = frozenset(S)\nZ = list(K.ALL.value)",
+    "class K:\n    def __init__(self, own): self.own = own\n    def f(self): return list(self.own)\nZ = K(S).f()",
 ]
 
 ACCEPTED = [
@@ -54,12 +71,55 @@ ACCEPTED = [
     ("def f(c):\n    row = []\n    row.append(c)\n    return row\nZ = {c: f(c) for c in S}", "Z['a']", ["a"]),
     ("Z = {**{c: 0} for c in S}", "list(Z)", LETTERS),
     ("Z = hash(1)", "Z", 1),
+    ("Z = {c.upper(): c for c in S}", "Z['A']", "a"),
+    ("Z = {len(c): 0 for c in S}", "Z", {1: 0}),
+    ("Z = {}\nfor c in S:\n    key = c.upper()\n    Z[key] = c", "Z['A']", "a"),
+    ("Z = {}\ndef note(each): Z[each.upper()] = each\nfor c in S: note(c)", "Z['A']", "a"),
+    ("Z = {t: {c.upper(): c for c in S} for t in 'yx'}", "Z['x']['A']", "a"),
+    ("Z = {}\nfor t in 'yx':\n    for c in S: Z.setdefault(c, []).append(t)", "Z['a']", ["y", "x"]),
+    ("Z = sorted(S, key=str.upper)", "Z", LETTERS),
+    ("def rank(c): return len(c), c\nZ = max(S, key=rank)", "Z", "h"),
+    ("Z = tuple(S)", "len(Z), sorted(Z), 'ant'.startswith(Z)", (8, LETTERS, True)),
+    ("R = [('a', S)]\nZ = [name.upper() for name, _ in R]", "Z", ["A"]),
+    ("R = {'tiers': ['b', 'a'], 'kinds': S}\nZ = ''.join(R['tiers'])", "Z", "ba"),
+    ("Z = functools.partial(sorted, S)", "Z()", LETTERS),
+    ("def f(c, among=tuple(S)): return c in among", "f('a')", True),
 ]
+
+REGISTRY = """
+class Registry:
+    def __init__(self): self.listed, self.keyed = [], {}
+    def register(self, c):
+        self.listed.append(c)
+        self.keyed[c] = 0
+R = Registry()
+for c in S: R.register(c)
+"""
+DERIVED = """
+@dataclasses.dataclass
+class Role:
+    rights: set
+    def __post_init__(self): self.listed = list(self.rights)
+R = Role(S)
+"""
+ACCEPTED += [(REGISTRY, "list(R.keyed)", LETTERS), (DERIVED, "list(R.rights)", LETTERS)]
 
 
 @pytest.mark.parametrize("before", REFUSED)
 def test_a_constant_in_the_order_of_a_set_fails_the_call(tmp_path, before):
     assert act(Hosted(load(tmp_path, "value = Z", SET + before))).code == ErrorCode.USES_RANDOMNESS
+
+
+@pytest.mark.parametrize(
+    ("before", "use"), [(REGISTRY, "R.listed"), (DERIVED, "R.listed"), ("def f(all=tuple(S)): return all", "f()")]
+)
+def test_so_does_an_attribute_or_a_default(tmp_path, before, use):
+    assert act(Hosted(load(tmp_path, f"value = {use}", SET + before))).code == ErrorCode.USES_RANDOMNESS
+
+
+def test_a_key_with_an_effect_is_not_computed_again(tmp_path):
+    before = "SEEN = []\ndef rank(c):\n    SEEN.append(c)\n    return c\nZ = sorted(S, key=rank)"
+    assert act(Hosted(load(tmp_path, "value = len(SEEN)", SET + before))) == "8"
 
 
 @pytest.mark.parametrize(("before", "use", "expected"), ACCEPTED)

@@ -26,6 +26,8 @@ RETURNED = zeros()
 class Role(enum.Enum):
     ALL = frozenset(TEXT)
 class Tags(set): pass
+Group = __import__("collections").namedtuple("Group", "name letters")
+ROLE = Group("a", CONSTANT)
 class Bag(msgspec.Struct):
     letters: set = set()
 class Name:
@@ -75,6 +77,8 @@ USES = [
     "PROXY.keys()",
     "FILLED.copy()",
     "RETURNED",
+    "[sorted(letters, key=len) for _, letters in [ROLE]][0]",
+    "(bag := Bag()).letters.update(TEXT) or sorted(bag.letters, key=len)",
     "Holder.zeros",
     "Tags(TEXT)",
     "(bag := Bag()).letters.update(TEXT) and '' or '-'.join(bag.letters)[::2]",

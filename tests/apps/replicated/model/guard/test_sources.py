@@ -93,6 +93,7 @@ MISTAKES = [
     (RANDOM, "value = Staff.ALL", "class Staff:\n    ROLES = frozenset('ab')\n    ALL = tuple(ROLES)"),
     (MACHINE, "value = FEES['a']", "FEES = frozendict(a=os.getenv('FEE'))"),
     (MACHINE, "value = RATE", "import fractions\nRATE = fractions.Fraction(os.getenv('RATE', '1/2'))"),
+    (MACHINE, "value = MODE", "class Mode(enum.Enum):\n    LIVE = 'live'\nMODE = Mode(os.getenv('SHOP_MODE', 'live'))"),
     (CLOCK, "value = ZONE", "ZONE = datetime.now().astimezone().tzinfo"),
     (CLOCK, "value = [each() for each in RULES]", "RULES = {lambda: time.time(): 'too late'}"),
     (CLOCK, "value = [each() for each in RULES]", "RULES = {lambda: time.time()}"),

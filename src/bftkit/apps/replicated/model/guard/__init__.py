@@ -14,6 +14,7 @@ or the environment. Start with `reach.py`.
 * `constants.py`: the values that a module has taken from those while it was imported.
 * `set_order.py`: the values to which a module has given the order of a set.
 * `taints.py`: how Python's operations pass that order on.
+* `turns.py`: whether two elements of a set have had the same key, which only the values show.
 * `shuffled_keys.py`: the dictionaries among those values.
 * `ordered_sets.py`: sets whose order depends only on their elements.
 """

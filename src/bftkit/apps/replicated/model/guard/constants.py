@@ -7,10 +7,12 @@ the program, and an object such as a logger to have no effect on results.
 import ast
 import builtins
 import inspect
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from datetime import date, time, timedelta, tzinfo
+from enum import Enum
 from functools import cache
 from itertools import chain, product
 from numbers import Number
@@ -21,12 +23,13 @@ from uuid import UUID
 from msgspec import Struct
 
 from bftkit.apps.replicated.execution.error_codes import ErrorCode
-from bftkit.apps.replicated.model.guard.set_order import is_analysed, taint_of_member
+from bftkit.apps.replicated.model.guard.set_order import defaults_of, is_analysed, taint_of_member
+from bftkit.apps.replicated.model.guard.shuffled_keys import note_keys
 from bftkit.apps.replicated.model.guard.sources import Source, source_of
 from bftkit.apps.replicated.model.guard.taints import Order, Taint
 from bftkit.errors import ConfigurationError
 
-_DATA = NoneType, Number, date, time, timedelta, tzinfo, UUID, Sequence, Mapping, set, frozenset
+_DATA = NoneType, Number, date, time, timedelta, tzinfo, UUID, Enum, re.Pattern, Sequence, Mapping, set, frozenset
 _RECORDS = SimpleNamespace, Struct
 _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda
 _CONSTRUCTORS = "__init__", "__post_init__"
@@ -44,8 +47,8 @@ class Varying:
     """The object that has the attribute, the default of the parameter, or None for a global."""
     identity: int
     """That of the holder."""
-    allows_in: bool = False
-    """Whether only the order of its items differs, so that a call may test whether it has one."""
+    has_same_items: bool = False
+    """Whether only the order of its items differs, so that a call may search, count or sort them."""
 
 
 def varying_among(members: Iterable[tuple[str, Any]], module: str, scope: str, holder: Any) -> Iterator[Varying]:
@@ -63,9 +66,11 @@ def varying_among(members: Iterable[tuple[str, Any]], module: str, scope: str, h
         taint = taint_of_member(home, qualified)
         if is_data and (source := _member(home, qualified)):
             yield Varying(name, source, holder, id(holder))
-        elif is_data and _differs(taint):
-            allows_in = taint[0] is Order.ITEMS and not _differs(taint[1:]) and isinstance(value, list | tuple)
-            yield Varying(name, _SET_ORDER, holder, id(holder), allows_in)
+        elif _differs(taint):
+            has_same_items = taint[0] is Order.ITEMS and not _differs(taint[1:]) and isinstance(value, list | tuple)
+            yield Varying(name, _SET_ORDER, holder, id(holder), has_same_items)
+        elif scope.endswith("()"):  # the analysis knows the class, but not its instances
+            note_keys(value, taint, [])
 
 
 def _differs(taint: Taint) -> bool:
@@ -147,7 +152,7 @@ class _Analysis:
         name, inside = prefix + function.name, dict(origins)
         self._follow(function, f"{name}.", inside)
         yield name, inside.get(name)
-        for parameter, default in _defaults_of(function.args):
+        for parameter, default in defaults_of(function.args):
             yield f"{name}.{parameter}", self._source_in(default, prefix, origins)
         for each, source in inside.items() if function.name in _CONSTRUCTORS else ():
             if each.startswith(f"{name}.self."):
@@ -217,12 +222,3 @@ def _factories_in(default: ast.expr) -> Iterator[ast.expr]:
     for each in default.keywords if isinstance(default, ast.Call) else ():
         if each.arg == "default_factory":
             yield each.value.body if isinstance(each.value, ast.Lambda) else ast.Call(each.value)
-
-
-def _defaults_of(parameters: ast.arguments) -> Iterator[tuple[str, ast.expr]]:
-    positional = [*parameters.posonlyargs, *parameters.args]
-    pairs = [
-        *zip(reversed(positional), reversed(parameters.defaults), strict=False),
-        *zip(parameters.kwonlyargs, parameters.kw_defaults, strict=True),
-    ]
-    yield from ((parameter.arg, default) for parameter, default in pairs if default is not None)

@@ -40,8 +40,8 @@ from bftkit.apps.replicated.model.guard.sources import ATTRIBUTE_NAMES
 from bftkit.apps.replicated.model.objects import perform_lazy_imports
 
 _SCALARS = frozenset({bool, bytes, float, int, str, type(None)})
-_UNIQUE = float, date, UUID
-"""The types of defaults that no caller can pass by accident, because Python never shares equal values of them."""
+_UNIQUE = float, date, list, tuple, UUID
+"""The types of defaults that no caller can pass by accident, because Python does not share computed values of them."""
 
 _CALLED_BY_CODECS = "__post_init__", "_missing_"
 """The methods that run as often as bftkit decodes a value, which may differ between releases."""

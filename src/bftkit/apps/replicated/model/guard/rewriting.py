@@ -39,6 +39,9 @@ _CONSUMERS = "GET_ITER", "LIST_EXTEND", "UNPACK_SEQUENCE", "UNPACK_EX"
 _CONSUMING_FUNCTIONS = [(True, name) for name in ("enumerate", "iter", "list", "tuple")]
 """The arguments of the instructions that load these built-in functions for a call."""
 
+_IGNORING_ORDER = [(True, name) for name in ("endswith", "frozenset", "len", "set", "sorted", "startswith")]
+"""The same for the functions and methods whose result does not depend on the order of their only argument."""
+
 _LOADS_OF_LOCALS = "LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FAST_CHECK"
 _LOADS_OF_TWO_LOCALS = "LOAD_FAST_LOAD_FAST", "LOAD_FAST_BORROW_LOAD_FAST_BORROW", "STORE_FAST_LOAD_FAST"
 _INTERPOLATION, _SLICE = opmap["BUILD_INTERPOLATION"], opmap["BUILD_SLICE"]
@@ -91,7 +94,8 @@ class _Rewriter:
     def rewrite(self, instructions: list[Any]) -> Iterator[Any]:
         """Yield the new instructions, with the labels and the bounds of the `try` blocks."""
         loops: set[Label] = set()
-        consuming_calls = set(_consuming_calls(instructions))
+        consuming_calls = set(_calls_of(_loads_consumer, instructions))
+        order_free_calls = set(_calls_of(_loads_order_free, instructions))
         for index, each in enumerate(instructions):
             following = next((other for other in instructions[index + 1 : index + 6] if isinstance(other, Instr)), None)
             if isinstance(each, Instr):
@@ -99,13 +103,15 @@ class _Rewriter:
                     yield from _step(each)
                 if index in consuming_calls:
                     yield from _apply(consumed, each)
-                yield from self._replacement(each, following or each)
+                following = following or each
+                ignores_order = following.name == "CONTAINS_OP" or index + 1 in order_free_calls
+                yield from self._replacement(each, following, ignores_order=ignores_order)
                 continue
             if isinstance(each, Label) and following is not None and following.name != "FOR_ITER":
                 loops.add(each)  # a `for` loop takes its steps in its iterator, which is faster
             yield each
 
-    def _replacement(self, instruction: Instr, following: Instr) -> list[Instr]:
+    def _replacement(self, instruction: Instr, following: Instr, *, ignores_order: bool = False) -> list[Instr]:
         name, argument = instruction.name, cast(Any, instruction.arg)
         if name == "RESUME" and argument == 0 and self._counts_call:
             return [instruction, *_step(instruction)]
@@ -120,13 +126,16 @@ class _Rewriter:
         if name in _LOADS_OF_TWO_LOCALS and not self._screened_variables.isdisjoint(argument):
             first = _like(instruction, "STORE_FAST" if name.startswith("STORE") else "LOAD_FAST", argument[0])
             second = _like(instruction, "LOAD_FAST", argument[1])
-            return [*self._replacement(first, second), *self._replacement(second, following)]
+            return [
+                *self._replacement(first, second),
+                *self._replacement(second, following, ignores_order=ignores_order),
+            ]
         makes_set = name == "BUILD_SET" or (name == "BINARY_OP" and argument in _SET_OPERATORS and self._has_views)
         if makes_set and following.name != "CONTAINS_OP":
             return [instruction, *_apply(ordered, instruction)]
-        return self._screened(instruction, following)
+        return self._screened(instruction, following, ignores_order=ignores_order)
 
-    def _screened(self, load: Instr, following: Instr) -> list[Instr]:
+    def _screened(self, load: Instr, following: Instr, *, ignores_order: bool) -> list[Instr]:
         """Return an instruction, with the screening of its value if it loads a suspect."""
         name, argument = load.name, cast(Any, load.arg)
         is_called = False  # whether the instruction also pushes a method's `self`, or a placeholder
@@ -141,7 +150,7 @@ class _Rewriter:
         screens = [
             instruction
             for each in (suspects.varying_attributes if is_attribute else variables)
-            if each.name == identifier and not (each.allows_in and following.name == "CONTAINS_OP")
+            if each.name == identifier and not (each.has_same_items and ignores_order)
             for instruction in _apply(partial(screen_owner if is_attribute else screen_variable, each), load)
         ]
         before, after = (screens, []) if is_attribute else ([], screens)
@@ -152,10 +161,13 @@ class _Rewriter:
         return [*before, load, *after]
 
 
-def _consuming_calls(instructions: list[Any]) -> Iterator[int]:
-    """Yield the positions of calls such as `list(x)`, which may get a set that the call has not made itself."""
+def _calls_of(loads_function: Callable[[Any, Any], bool], instructions: list[Any]) -> Iterator[int]:
+    """Yield the positions of the calls of some functions with one argument.
+
+    `loads_function` gets the previous instruction too.
+    """
     for start, load in enumerate(instructions):
-        if _loads_consumer(instructions[start - 1], load):
+        if loads_function(instructions[start - 1], load):
             depth = 0  # of the stack above the function
             for index in range(start + 1, len(instructions)):
                 if not isinstance(each := instructions[index], Instr) or each.has_jump() or depth < 0:
@@ -166,8 +178,15 @@ def _consuming_calls(instructions: list[Any]) -> Iterator[int]:
                 depth += each.stack_effect()
 
 
+def _loads_order_free(_previous: Any, load: Any) -> bool:
+    return isinstance(load, Instr) and load.name in ("LOAD_ATTR", "LOAD_GLOBAL") and load.arg in _IGNORING_ORDER
+
+
 def _loads_consumer(previous: Any, load: Any) -> bool:
-    """Return whether an instruction loads one of the consuming functions, or the `join` of a literal string."""
+    """Return whether an instruction loads one of the consuming functions, or the `join` of a literal string.
+
+    Such a function may get a set that the call has not made itself.
+    """
     if not isinstance(load, Instr):
         return False
     if load.name == "LOAD_ATTR" and load.arg == (True, "join"):

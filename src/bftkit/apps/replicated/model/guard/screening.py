@@ -49,11 +49,15 @@ def contents_of(value: Any) -> list[Any]:
     """Return the items of a plain container, or what a `partial` will call and pass."""
     if type(value) in _MAPPINGS:
         return [*value.values()]
-    if type(value) in _SEQUENCES:
+    if type(value) in _SEQUENCES or _is_named_tuple(value):
         return [*value]
     if type(value) is partial:
         return [value.func, *value.args, *value.keywords.values()]
     return []
+
+
+def _is_named_tuple(value: Any) -> bool:
+    return issubclass(type(value), tuple) and hasattr(type(value), "_make")
 
 
 def is_suspect(value: Any, is_own: Callable[[str], bool]) -> bool:
@@ -88,7 +92,7 @@ def _needs_sorting(value: Any) -> bool:
 
 def _has_stand_in(value: Any) -> bool:
     is_replaced = value is set or value is frozenset or value is getattr or _writes_log(value) or _tests_level(value)
-    return is_replaced or source_of(value) is not None or any(_forbidden_defaults(value))
+    return is_replaced or source_of(value) is not None or any(_screened_defaults(value))
 
 
 def _writes_log(value: Any) -> bool:
@@ -102,13 +106,13 @@ def _tests_level(value: Any) -> bool:
     return is_of_logger and getattr(value, "__name__", "") == LEVEL_TEST
 
 
-def _forbidden_defaults(value: Any) -> Iterator[tuple[int, str, Any]]:
-    """Yield the position, the name and the factory of the fields of a Struct whose default a call must not make."""
+def _screened_defaults(value: Any) -> Iterator[tuple[int, str, Any]]:
+    """Yield the position, the name and the factory of the fields of a Struct whose default is a set or is forbidden."""
     if isinstance(value, type) and issubclass(value, msgspec.Struct):
         first = len(value.__struct_fields__) - len(value.__struct_defaults__)
         for position, default in enumerate(value.__struct_defaults__, first):
             factory = getattr(default, "factory", None) if type(default).__name__ == "Factory" else None
-            if _source_behind(factory) is not None:
+            if factory is set or _source_behind(factory) is not None:
                 yield position, value.__struct_fields__[position], factory
 
 
@@ -170,7 +174,7 @@ def screen_callee(value: Any) -> Any:
     if meter is not None and meter.is_replicated and isinstance(value, type):
         if (source := source_of(value)) is not None:
             return partial(_call_source, source, value)
-        if id(value) in _constants and (defaults := list(_forbidden_defaults(value))):
+        if id(value) in _constants and (defaults := list(_screened_defaults(value))):
             return partial(_make_struct, value, defaults)
     return screen(value)
 
@@ -205,6 +209,8 @@ def _copy_of(value: Any, meter: Meter) -> Any:
         return partial(items[0], *items[1:positional], **options)
     if type(value) in _SEQUENCES:
         return type(value)(items)
+    if _is_named_tuple(value):
+        return value._make(items)
     mapping = dict(zip(value, items, strict=True))
     if _needs_sorting(value):
         mapping = {key: mapping[key] for key in (*first_keys_of(value), *in_order(mapping))}
@@ -247,6 +253,8 @@ def _call_source(source: Source, function: Callable[..., Any], /, *arguments: An
 def _make_struct(kind: type, defaults: list[tuple[int, str, Any]], /, *arguments: Any, **options: Any) -> Any:
     """Make a Struct, whose factories msgspec would call without any code of the application."""
     for position, name, factory in defaults:
-        if position >= len(arguments) and name not in options and (source := _source_behind(factory)):
-            stop(source.code, source.name)
+        if position >= len(arguments) and name not in options:
+            if source := _source_behind(factory):
+                stop(source.code, source.name)
+            options[name] = ordered(factory())
     return kind(*arguments, **options)

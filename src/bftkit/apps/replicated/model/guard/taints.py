@@ -3,9 +3,11 @@
 An operation that is not listed here and gets items in the order of a set is taken to depend on that order.
 """
 
+from datetime import date, timedelta
 from enum import IntEnum
 from itertools import zip_longest
-from types import MappingProxyType
+from numbers import Number
+from types import MappingProxyType, NoneType
 from typing import Any, Final
 
 
@@ -29,15 +31,20 @@ type Taint = tuple[Order, ...]
 
 VARIES: Final[Taint] = (Order.VARIES,)
 
+SORTING: Final = "max", "min", "sort", "sorted"
+"""The operations that keep the order of the items with equal keys."""
+
 _MAX_DEPTH = 5
-_SUMMARIES = "all", "any", "bool", "fsum", "isdisjoint", "isinstance", "issubset", "issuperset", "len", "prod"
+_SCALARS = NoneType, Number, bytes, date, str, timedelta
+_SUMMARIES = "all", "any", "bool", "fsum", "isdisjoint", "isinstance", "issubset", "issuperset", "len", "mean", "prod"
 _MAKE_SETS = "difference", "frozenset", "intersection", "set", "symmetric_difference", "union"
 _DICTS = dict, frozendict, MappingProxyType
 """Other mappings may run any code when they are read."""
-_MAKE_DICTS = "Counter", "defaultdict", "dict", "frozendict", "MappingProxyType", "OrderedDict"
+_MAKE_DICTS = "Counter", "defaultdict", "dict", "frozendict", "maketrans", "MappingProxyType", "OrderedDict"
 _KEEP_ITEMS = "chain", "deque", "filter", "iter", "list", "reversed", "tuple"
 _KEEP_ALL = "cast", "copy", "deepcopy", "field", "replace"
-_MAKE_TEXTS = "dumps", "encode", "format", "pformat", "repr", "str"
+_HOLD = "partial", "SimpleNamespace"
+_READ_ALL = "dumps", "encode", "format", "pformat", "repr", "str", "TopologicalSorter"
 
 
 def joined(*taints: Taint) -> Taint:
@@ -112,11 +119,18 @@ def taint_of_value(value: Any, depth: int = 1) -> Taint:
     return holding(order, *{taint_of_value(each, depth + 1) for each in contents})
 
 
+def is_plain(value: Any, *, may_be_container: bool) -> bool:
+    """Return whether a value is a text, a number or the like, or else a list, a tuple or a dictionary of those."""
+    if may_be_container and type(value) in (dict, list, tuple):
+        return all(isinstance(each, _SCALARS) for each in (value.values() if type(value) is dict else value))
+    return isinstance(value, _SCALARS)
+
+
 def result_of(name: str, operands: list[Taint], options: dict[str | None, Taint]) -> Taint:
     """Return the taint of a library's result. The object of a method is its first operand."""
     first, given = operands[0] if operands else (), [*operands, *options.values()]
     elements = joined(*map(element_of, operands))
-    if VARIES in given or ("key" in options and name in ("max", "min", "sorted") and is_shuffled(first)):
+    if VARIES in given or ("key" in options and name in SORTING and is_shuffled(first)):
         return VARIES  # of several items with the same key, the first one wins
     match name:
         case _ if name in _SUMMARIES:
@@ -129,7 +143,9 @@ def result_of(name: str, operands: list[Taint], options: dict[str | None, Taint]
             return joined(*map(listed, operands))
         case _ if name in _KEEP_ALL:
             return joined(*given)
-        case _ if name in _MAKE_TEXTS:
+        case _ if name in _HOLD:
+            return holding(Order.FIXED, *given)
+        case _ if name in _READ_ALL:
             return printed(joined(*given))
         case "sorted":
             return holding(Order.FIXED, elements)
@@ -137,6 +153,8 @@ def result_of(name: str, operands: list[Taint], options: dict[str | None, Taint]
             return elements
         case "sum":  # which may join lists
             return VARIES if is_shuffled(first) and elements else elements
+        case "from_iterable":
+            return joined(listed(elements), (Order.ITEMS,) if is_shuffled(first) else ())
         case "fromkeys":
             return holding(outer(keyed(first)), *operands[1:])
         case "get" | "pop" | "setdefault":
@@ -145,7 +163,7 @@ def result_of(name: str, operands: list[Taint], options: dict[str | None, Taint]
             return holding(outer(listed(first)), content_of(first))
         case "items":
             return holding(outer(listed(first)), holding(Order.FIXED, content_of(first)))
-        case "product":
+        case "permutations" | "product":
             return holding(outer(listed(joined(*operands))), holding(Order.FIXED, elements))
         case "enumerate" | "zip" if not any(map(is_shuffled, operands)):
             return holding(Order.FIXED, holding(Order.FIXED, elements))
