@@ -1,11 +1,12 @@
 """Only certified results are committed: the rules of certificates, blocks and epochs in `chain/formats`."""
 
 from tests.chain import test_block_rules as blocks
+from tests.chain.formats import test_extensions as extensions
 from tests.chain.protocol import test_execution as execution
 from tests.chain.protocol.epoch import test_ordering as ordering
 from tests.chain.protocol.finality import test_votes as votes
 from tests.mutants.chain.rules import broken, by
-from tests.mutants.runner import answering
+from tests.mutants.runner import answering, rewriting
 
 _INVALID = blocks.test_an_invalid_block_gets_no_vote_although_the_engine_decides_it
 
@@ -101,5 +102,23 @@ MUTANTS = (
         "formats.handoff:Handoff.domain",
         by(lambda handoff, engine_version: handoff.result.genesis_hash + bytes(40)),
         ordering.test_an_engines_signature_is_void_in_the_next_term,
+    ),
+    broken(
+        "a payload's extensions are signed",
+        "formats.extensions:checked_extensions",
+        lambda original: lambda data, result, verify: original(data, result, lambda key, signed, signature: True),
+        extensions.test_any_other_set_is_refused,
+        (2, 3),
+        {"height": 8},
+        "has not signed",
+    ),
+    broken(
+        "a payload's extensions are a quorum's",
+        "formats.extensions:checked_extensions",
+        rewriting("not validators.quorum.is_quorum(indices)", "False"),
+        extensions.test_any_other_set_is_refused,
+        (0, 1, 2),
+        {},
+        "not those of a quorum",
     ),
 )

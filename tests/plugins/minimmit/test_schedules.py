@@ -15,6 +15,6 @@ def test_a_chain_comes_through(members):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", ["all", "byzantine"])
-def test_a_chain_comes_through_many_more(profile):
-    for seed in range(100, 130):
-        assert run_schedule(seed, engine="minimmit", profile=profile).violations == ()
+@pytest.mark.parametrize("seed", range(100, 130))
+def test_a_chain_comes_through_many_more(profile, seed):
+    assert run_schedule(seed, engine="minimmit", profile=profile).violations == ()
