@@ -42,7 +42,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 
 async def explain(request: Request, error: Exception) -> JSONResponse:
-    return JSONResponse({"detail": str(error)}, STATUS[type(error)])
+    status = next(STATUS[kind] for kind in STATUS if isinstance(error, kind))
+    return JSONResponse({"detail": str(error)}, status)
 
 
 STATUS = {Rejected: 409, NotReady: 503, OutcomeUnknown: 504}

@@ -89,6 +89,12 @@ def test_the_tutorial_builds_the_shop_which_survives_a_killed_process(page: Page
     page.run()
 
 
+def test_the_shop_gives_the_subclass_of_an_error_the_status_of_its_base(tmp_path: Path) -> None:
+    example("shop.py", tmp_path)
+    overload = "import anyio, bftkit, shop; print(anyio.run(shop.explain, None, bftkit.NotAccepted('no')).status_code)"
+    assert run(tmp_path, "python", "-c", overload) == "503\n"
+
+
 @contextmanager
 def member(directory: Path, name: str) -> Iterator[subprocess.Popen[str]]:
     command = [program("python"), "member.py", f"net/{name}"]
