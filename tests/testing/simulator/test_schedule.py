@@ -58,6 +58,16 @@ def test_some_schedules_have_signers():
     assert any(node.signer and node.signer(schedule.world.genesis.hash, ()).height for node in schedule.world.nodes)
 
 
+def test_some_schedules_mount_the_volumes_of_several_nodes_late():
+    profile = Profile(lost_data=True, duration_ms=1_000)
+    for seed in range(16):
+        outcome = run_schedule(seed, engine="raft", validators=3, profile=profile)
+        assert outcome.ok, outcome.violations
+        if outcome.faults_hit.get("volume mounted late") and outcome.faults_hit["data emptied"] > 1:
+            return
+    pytest.fail("no schedule has two lost logs")
+
+
 def test_an_unknown_option_is_refused():
     with pytest.raises(ConfigurationError, match="invalid options for pbft"):
         run_schedule(1, settings=(("colour", "blue"),))

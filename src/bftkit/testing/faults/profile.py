@@ -61,8 +61,8 @@ class Profile(msgspec.Struct, frozen=True):
         slow_applications: Number of periods in which `validate`, `execute` or `commit` takes up to two leader timeouts
             on several nodes.
         key_failures: Number of periods in which some validators' keys fail to make all, or half, of their signatures.
-        lost_data: Whether an operator empties the data directory of a node, or puts back a copy of it. A chain of a
-            replicated class leaves this fault out.
+        lost_data: Whether an operator empties the data directory of a node, puts back a copy of it, or mounts the
+            volumes of several nodes late. A chain of a replicated class leaves this fault out.
         rotten_blocks: Number of bits that flip in the stored blocks of one node. A chain of a replicated class leaves
             this fault out too.
         outage_ms: Duration of one long fault that follows the others, such as a partition or applications that all

@@ -2,6 +2,7 @@
 
 The node stays correct, so the run's checks hold its key to one result for each height. The mistake is made only where
 bftkit promises that: always for a node with a home or a signer, and else once all peers are correct and ahead of it.
+A lasting loss strikes one node that the chain can do without. Volumes that are mounted late may strike any number.
 """
 
 from collections.abc import Callable
@@ -57,6 +58,7 @@ class DataLoss:
         node = self._node
         node.crash(CrashMode.KILL)
         node.disk, node.ledger.results = self._right
+        node.disk.end_faults()
         node.is_retired, node.error = False, None
         node.start()
 
@@ -108,3 +110,48 @@ class DataLoss:
     def give_up(self) -> None:
         """Let the node start again on its own directory, if the time for the mistake has not come."""
         self._node.is_retired = self._node.error is not None
+
+
+class LateMount:
+    """Starts a node on an empty directory, and on its own one later. However many nodes do so, the chain must go on.
+
+    Args:
+        world: A chain without Byzantine validators, whose answers a node could take for a promise to vote.
+        node: A node with a home or a signer.
+        random: Draws the empty disk's faults.
+    """
+
+    def __init__(self, world: ChainWorld, node: ChainNode, random: Random) -> None:
+        self._world = world
+        self._node = node
+        self._loss = DataLoss(world, node, random)
+        self._is_unmounted = False
+
+    def unmount(self, is_chain_settled: Callable[[], bool], duration_us: int) -> None:
+        """Strike once the node is certain to notice it, and no change can make the chain need more validators."""
+        environment = self._world.environment
+        if is_chain_settled() and self._has_record():
+            self._is_unmounted = True
+            self._node.may_halt = True  # a validator that is needed refuses to start
+            self._loss.strike()
+            environment.events.after(duration_us, environment.unless_healed, self.mount)
+        else:
+            environment.events.after(POLL_US, environment.unless_healed, self.unmount, is_chain_settled, duration_us)
+
+    def _has_record(self) -> bool:
+        node = self._node
+        if node.machine is None or node.machine.abstention.is_checking:
+            return False
+        has_block = node.height >= self._world.genesis.initial_height
+        return has_block and node.key in self._world.checks.validators_of(node.height + 1)
+
+    def mount(self) -> None:
+        """Put the node's directory back, unless it may vote on the new one. A node that has crashed is left alone."""
+        node = self._node
+        if not self._is_unmounted or (node.machine is None and node.error is None):
+            return
+        self._is_unmounted = False
+        node.may_halt = False
+        if node.machine is None or not 0 <= node.machine.abstention.lost_height <= self._world.checks.state.epoch:
+            self._world.environment.hits["volume mounted late"] += 1
+            self._loss.undo()

@@ -43,7 +43,7 @@ from bftkit.testing.simulator.honesty import Honesty
 from bftkit.testing.simulator.journal import Journal
 from bftkit.testing.simulator.ledger import OMITTED, POISONOUS, REFUSED, SNAPSHOT_INTERVAL
 from bftkit.testing.simulator.link_faults import LinkFaults
-from bftkit.testing.simulator.lost_data import DataLoss
+from bftkit.testing.simulator.lost_data import DataLoss, LateMount
 from bftkit.testing.simulator.node import ChainNode
 from bftkit.testing.simulator.outcome import Outcome
 from bftkit.testing.simulator.progress import expect_progress
@@ -90,6 +90,9 @@ _SIGNER_SHARES = (0, 0, 0, 0, 0, 0, 0.5, 1)
 
 _HOME_SHARE = 0.5
 """The share of the correct nodes that keep a watermark."""
+
+_LATE_MOUNT_SHARE = 0.5
+"""The share of the runs with lost data in which volumes are mounted late, if the chain has no Byzantine validator."""
 
 _SHARD_SHARE = 0.3
 """The share of the runs in which every payload travels as shards. Half of their Byzantine validators attack those."""
@@ -243,6 +246,7 @@ class ChainSchedule:
         self.world.replayers += self._byzantine * attacks_engine
         self._equip(may_halt=may_halt)
         self._data_loss: DataLoss | None = None
+        self._late_mounts: list[LateMount] = []
         self._rot: Rot | None = None
         self._last_change = -1
         """The last height for which new validators have been drawn, or a swap that may change their quorum."""
@@ -327,9 +331,14 @@ class ChainSchedule:
         if random.random() < self._swap_rate:
             choice = random.choice(self._engines)
             swap = choice.name, json.loads(choice.options)
-            if self.world.genesis.majority_engines:
+            if self._may_swap_need_more:
                 self._last_change = height
         return validators, swap
+
+    @property
+    def _may_swap_need_more(self) -> bool:
+        """Whether a swap may need more validators: to end a majority, or for an engine with a bound of its own."""
+        return bool(self.world.genesis.majority_engines) or self._spec.fault_bound is not None
 
     def _draw_parameters(self, height: int) -> BlockParameters | None:
         random = self._random
@@ -378,6 +387,10 @@ class ChainSchedule:
 
     def _plan_lost_data(self) -> None:
         environment = self.world.environment
+        mounts = environment.choices.random("late mounts")
+        if self._is_live and not self._byzantine and mounts.random() < _LATE_MOUNT_SHARE:
+            self._plan_late_mounts(mounts)
+            return
         random = environment.choices.random("lost data")
         node = random.choice([node for node in self.world.nodes[: self._candidates] if node.is_correct])
         self._data_loss = loss = DataLoss(self.world, node, random)
@@ -385,6 +398,22 @@ class ChainSchedule:
         if random.random() < 0.7:
             self._sometime(loss.take_copy, at_us=copy_at_us)
         self._sometime(loss.strike_when_promised, self._end_changes, at_us=strike_at_us)
+
+    def _plan_late_mounts(self, random: Random) -> None:
+        world = self.world
+        duration_us = 1_000 * world.environment.profile.duration_ms
+        for node in random.sample(world.nodes[: self._size], min(self._size, random.choice((1, 2, 2, MAX_VALIDATORS)))):
+            if node.home is None and node.signer is None:
+                world.use_home(node.instance)
+            mount = LateMount(world, node, random)
+            self._late_mounts.append(mount)
+            at_us = random.randrange(duration_us // 2)
+            self._sometime(mount.unmount, self._is_settled, random.randrange(duration_us), at_us=at_us)
+
+    def _is_settled(self) -> bool:
+        """End the changes, and return whether none is on its way that could need a node which abstains."""
+        has_request = any(node.engine is not None for node in self.world.nodes)
+        return self._end_changes() and not (has_request and self._may_swap_need_more)
 
     def _plan_rot(self) -> None:
         environment = self.world.environment
@@ -397,7 +426,7 @@ class ChainSchedule:
     def _end_changes(self) -> bool:
         """Draw no further validators, which could need a node that abstains. Return whether the last ones are final."""
         self._change_rate = 0.0
-        if self.world.genesis.majority_engines:  # a swap that ends a majority could need that node too
+        if self._may_swap_need_more:
             self._swap_rate = 0.0
         return self.world.checks.height > self._last_change
 
@@ -577,6 +606,8 @@ class ChainSchedule:
                 node.plugins.clear()
                 node.crash()
         world.start()
+        for mount in self._late_mounts:
+            mount.mount()
         world.set_busy(is_busy=True)
         if not self._is_live:
             world.run(environment.drawn.duration_ms)
