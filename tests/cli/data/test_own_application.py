@@ -129,6 +129,6 @@ def test_a_damaged_log_is_reported(saved, tmp_path):
     [segment] = home.data_dir.glob("*/log/*/*.log")
     data = segment.read_bytes()
     segment.write_bytes(data[: len(data) // 2] + b"damage" + data[len(data) // 2 + 6 :])
-    report = bftkit("wal", home.path, code=1)
+    report = bftkit("wal", home.path, code=4)
     assert (report["damage"][0]["is_fatal"], bool(report["counts"])) == (True, True)
     assert bftkit("blocks", home.path, "--height=2") == saved.blocks[0]

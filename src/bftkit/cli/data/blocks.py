@@ -11,7 +11,7 @@ import click
 from bftkit.cli.data.options import FILE, time_text
 from bftkit.cli.help import Command
 from bftkit.cli.home.options import home_argument, one_home, path_argument
-from bftkit.cli.main import CHECK_FAILED, FINE
+from bftkit.cli.main import FINE, UNSAFE
 from bftkit.cli.options import Integer, emit, json_option
 from bftkit.cli.signals import ends_on_signals, run_until_signal, until_signal
 from bftkit.errors import ConfigurationError
@@ -134,7 +134,7 @@ def _details(document: dict[str, Any]) -> list[str]:
 def wal(path: Path, records: int, as_json: bool) -> int:
     """Examine a node's write-ahead log, without changing it.
 
-    The node may be running, and the log may be damaged. The exit code is 1 if the damage keeps the node from starting.
+    The node may be running, and the log may be damaged. The exit code is 4 if the damage keeps the node from starting.
     """
     home = one_home(path)
     report = inspect_log(home.config(), home.public_key(), last=records)
@@ -154,4 +154,4 @@ def wal(path: Path, records: int, as_json: bool) -> int:
         lines.append("All durable records are intact.")
     document = vars(report) | {"damage": [*map(asdict, report.damage)], "ok": not is_fatal}
     emit(document, "\n".join(lines), as_json=as_json)
-    return CHECK_FAILED if is_fatal else FINE
+    return UNSAFE if is_fatal else FINE
