@@ -75,7 +75,7 @@ def check_app(
     genesis_arguments: dict[str, Any],
     as_json: bool,
 ) -> int:
-    """Check that the state machine MODULE:CLASS is deterministic.
+    """Check that the replicated class MODULE:CLASS is deterministic.
 
     Runs the same commands under different hash seeds, clocks, time zones and locales, with snapshots and restarts in
     between. With a home as --cluster, the genesis arguments default to those of that home.

@@ -35,8 +35,8 @@ def swap_engine(name: str, path: Path, options: dict[str, Any], wait: bool, time
     """Ask for the engine NAME in the node.toml of the node in PATH, or of all nodes in its subdirectories.
 
     The running chain swaps once validators with more than two thirds of the power have asked for the same engine and
-    options. To withdraw a request, name the engine that is running. With --wait, the exit code is 1 if the chain has
-    not swapped in time, and 3 if no node answers.
+    options. Minimmit needs more than four fifths. To withdraw a request, name the engine that is running. With --wait,
+    the exit code is 1 if the chain has not swapped in time, and 3 if no node answers.
     """
     if not wait:
         refuse_options(["--timeout"], "needs --wait")

@@ -118,7 +118,7 @@ def set_values(path: Path, values: dict[str, Any], unset: tuple[str, ...], as_js
     """Change node.toml of the node in PATH, or of all nodes in its subdirectories, unless that adds an error.
 
     A KEY in a table has dots, as in application.http.listen. VALUE is TOML or a plain string. A running node follows
-    the keys for its engine and its peers. The command says if it needs a restart.
+    the keys for its engine, its peers and its halt height. The command says if it needs a restart.
     """
     if not values and not unset:
         raise click.UsageError("Give KEY=VALUE or --unset.")

@@ -176,10 +176,12 @@ def _validator(accounts: Accounts, text: str) -> bytes:
     callback=named_values,
     help="Set all call keys of an account. NAME=none removes it.",
 )
-@click.option("--threshold", type=Integer(min=0), metavar="N", help="Set the number of approvals. 0 is the default.")
+@click.option("--threshold", type=Integer(min=0), metavar="N", help="Set the approvals needed. 0 restores the default.")
 @click.option("--limit", multiple=True, metavar="NAME=N", callback=setting_values, help="Set a limit of the class.")
 @click.option("--engine", type=ENGINE, help="Swap the engine.")
-@click.option("--engine-option", multiple=True, metavar="NAME=VALUE", callback=setting_values, help="An option of it.")
+@click.option(
+    "--engine-option", multiple=True, metavar="NAME=VALUE", callback=setting_values, help="An option of --engine."
+)
 @_without
 @click.option("--cancel", is_flag=True, help="Approve the cancellation of the pending change.")
 @click.option("--withdraw", is_flag=True, help="Withdraw this account's approval.")
