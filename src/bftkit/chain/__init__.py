@@ -15,6 +15,7 @@ machine. `validator.py` drives it with a transport and a store.
 * `deferred.py`: the adapter for applications that apply only final blocks.
 * `mempool.py`: the optional mempool, as its user sees it.
 * `verification.py`, `block_pages.py`: the entry point of the light client; certified blocks for explorers and bridges.
+* `arguments.py`: the checks of what a program passes to a `Validator`.
 * `key_calls.py`: signs with a slow key beside the event loop.
 * `durations.py`: the histogram with which the runtime and the store measure.
 * `event_loop.py`: callbacks in the event loop, and blocking calls beside it.

@@ -19,7 +19,8 @@ lazy from prometheus_client import REGISTRY, CollectorRegistry
 lazy from prometheus_client.registry import Collector
 
 from bftkit.chain.application import Application, extension_rules_of
-from bftkit.chain.config.settings import ADDRESS_LISTS, KEY_LISTS, LIVE_SETTINGS, ValidatorConfig
+from bftkit.chain.arguments import PEER_SETTINGS, check_arguments, check_clock, check_transport
+from bftkit.chain.config.settings import LIVE_SETTINGS, ValidatorConfig
 from bftkit.chain.event_loop import Signal, callback_context, finish_in_thread, thread_safe_caller
 from bftkit.chain.formats.block import Block, Certificate, EngineChoice, FinalBlock, Header
 from bftkit.chain.formats.messages import MAX_BLOCKS
@@ -77,14 +78,6 @@ lazy from bftkit.chain.tools.staging import require_empty, require_no_state
 MAX_DETAILS_BYTES = 4_096
 """Maximum length of the kind and the details of an application's event, as JSON."""
 
-_YEAR_10000_S = 253_402_300_800
-_PEER_SETTINGS = (*ADDRESS_LISTS, *KEY_LISTS, "public")
-_ATTRIBUTES = {
-    "application": ("tip", "propose", "validate", "execute", "commit"),
-    "transport": ("peers", "send", "receive"),
-    "key": ("public_key", "sign"),
-}
-
 
 @asynccontextmanager
 async def _background() -> AsyncIterator[TaskGroup]:
@@ -92,45 +85,6 @@ async def _background() -> AsyncIterator[TaskGroup]:
     async with anyio.create_task_group() as tasks:
         yield tasks
         tasks.cancel_scope.cancel()
-
-
-def _check_arguments(
-    config: object, key: object, application: object, transport: Transport | None, mempool: object
-) -> None:
-    if mempool is not None and not isinstance(mempool, Mempool):
-        raise ConfigurationError(f"mempool must be a Mempool, not {mempool!r:.200}")
-    if not isinstance(config, ValidatorConfig):
-        raise ConfigurationError(f"config must be a ValidatorConfig, such as read_config(path), not {config!r:.200}")
-    roles = {"application": application, "key": key} | ({} if transport is None else {"transport": transport})
-    for role, given in roles.items():
-        if isinstance(given, type):
-            raise ConfigurationError(f"the {role} must be an instance of {given.__name__}, not the class itself")
-        if missing := [name for name in _ATTRIBUTES[role] if not hasattr(given, name)]:
-            hint = "; wrap it in DeferredExecution to keep its `finalize`" if hasattr(given, "finalize") else ""
-            raise ConfigurationError(f"the {role}, a {type(given).__name__}, lacks {', '.join(missing)}{hint}")
-    if config.state_sync is not None and not hasattr(application, "restore"):
-        raise ConfigurationError("state_sync needs an application with the method `restore`")
-    if hasattr(application, "validate_extension") and not hasattr(application, "extend"):
-        raise ConfigurationError("an application with `validate_extension` needs the method `extend`")
-    if (rules := extension_rules_of(application)) and rules.as_cometbft and config.genesis.majority_engines:
-        raise ConfigurationError("CometBFT's extensions need two thirds of the votes, which majority_engines rules out")
-    if inspect.iscoroutinefunction(getattr(key, "sign", None)):
-        raise ConfigurationError("the key's `sign` must be a plain method, not a coroutine function")
-    if transport is not None and inspect.iscoroutinefunction(transport.peers):
-        raise ConfigurationError("the transport's `peers` must be a plain method, not a coroutine function")
-    _check_transport(config, transport)
-
-
-def _check_transport(config: ValidatorConfig, transport: Transport | None) -> None:
-    names = [name for name in ("listen", "advertise", *_PEER_SETTINGS) if getattr(config, name)]
-    if transport is not None and names:
-        raise ConfigurationError(f"{names[0]} belongs to the default transport, but another was given")
-
-
-def _check_clock(clock: object) -> None:
-    now = clock() if callable(clock) and not inspect.iscoroutinefunction(clock) else None
-    if not isinstance(now, int | float) or not 0 <= now < _YEAR_10000_S:
-        raise ConfigurationError(f"clock must be a function that returns the Unix time in seconds, not {clock!r:.200}")
 
 
 class Validator(anyio.AsyncContextManagerMixin):
@@ -174,8 +128,8 @@ class Validator(anyio.AsyncContextManagerMixin):
         clock: Callable[[], float] = time.time,
         admits_former: bool = True,
     ) -> None:
-        _check_arguments(config, key, application, transport, mempool)
-        _check_clock(clock)
+        check_arguments(config, key, application, transport, mempool)
+        check_clock(clock)
         self._clocks = partial(clocks, clock)
         self._reporter = Reporter(config, key.public_key, clock, self._surroundings)
         self._log = self._reporter.log
@@ -242,7 +196,7 @@ class Validator(anyio.AsyncContextManagerMixin):
         live = {name: getattr(self._config, name) for group in LIVE_SETTINGS for name in group}
         if replace(config, **live) != self._config:
             raise ConfigurationError(f"only {', '.join(live)} can change without a new Validator")
-        _check_transport(config, self._own_transport)
+        check_transport(config, self._own_transport)
         self._check_engine(config)
         if self._machine is not None:
             check_halt_height(config.halt_height, self._machine)
@@ -879,7 +833,7 @@ class Validator(anyio.AsyncContextManagerMixin):
     def _settings(self) -> Settings:
         config = self._config
         if self._own_transport is None:
-            expects_peers = any(getattr(config, name) for name in _PEER_SETTINGS)
+            expects_peers = any(getattr(config, name) for name in PEER_SETTINGS)
         else:
             expects_peers = bool(self._own_transport.peers())
         return Settings(
