@@ -40,8 +40,8 @@ class ExtensionRules:
         as_cometbft: Whether to keep CometBFT's rules, as the adapter for ABCI does.
 
             The validators then sign its `CanonicalVoteExtension`, and an extension counts only with its vote. It is
-            judged only before its block's commit. `propose` gets unjudged ones if the others are too few, and less than
-            a quorum in place of None. The chain must have no `majority_engines`.
+            judged only before its block's commit. `propose` gets unjudged ones if the others are too few or too long,
+            and less than a quorum in place of None. The chain must have no `majority_engines`.
 
             `extend` is never cancelled, and its exception stops the node. `validate_extension` first gets the
             validator's own data, without a signature. While it refuses that, the validator does not vote, and calls

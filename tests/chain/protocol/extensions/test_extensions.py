@@ -442,6 +442,45 @@ def test_by_cometbfts_rules_late_junk_does_not_displace_extensions_that_were_los
     world.expect_blocks(1)
 
 
+class CarryingLedger(OracleLedger):
+    """Accepts any extension, and fails to propose unless it gets a quorum of them that fits into the payload."""
+
+    def validate_extension(self, _):
+        return True
+
+    def propose(self, context):
+        if (given := context.extensions) is not None:
+            is_quorum = given.validators.is_quorum(each.validator for each in given)
+            if not is_quorum or 2 * len(given.encode()) > context.max_payload_bytes:  # as hexadecimal digits
+                raise ApplicationError("no quorum fits")
+        return super().propose(context)
+
+
+@pytest.mark.parametrize("long_one", ["verified", "late"])
+def test_by_cometbfts_rules_a_long_extension_gives_way_to_a_late_one(long_one):
+    def prepare(world):
+        for node in world.nodes:
+            node.ledger.__class__ = CarryingLedger
+
+    world = oracles(prepare=prepare, as_cometbft=True, max_payload_bytes=25_000, **ONE_LEADER)
+    height, lost_links = world.checks.height + 2, [(1, 0), (2, 1), (0, 2)]
+    world.corrupt(3).ledger.lie = lambda: bytes(15_000)
+
+    def is_lost_or_early(sender, receiver, message):
+        if not isinstance(message, Extended) or message.height != height:
+            return False
+        is_early = long_one == "late" and sender == 3 and world.nodes[receiver].ledger.height < height
+        return is_early or receiver == 3 or (sender, receiver) in lost_links
+
+    def all_have_failed():
+        return all(any(each.code == "proposal-failed" for each in node.reports) for node in world.correct)
+
+    world.drops = is_lost_or_early
+    world.expect("a failure of each leader", all_have_failed)
+    lost_links.clear()
+    world.expect_blocks(1)
+
+
 def leaders_with_junk(world) -> set[bytes]:
     return {context.proposer for context in world.given for each in context.extensions if each.data == b"junk"}
 

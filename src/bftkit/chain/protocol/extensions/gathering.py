@@ -50,8 +50,8 @@ class _Wait:
     held_at: int | None = None
     """Since when the block's commit has waited."""
     released_at: int = 0
-    has_failed: bool = False
-    """Whether a block of this leader has failed under CometBFT's rules."""
+    failures: int = 0
+    """How many blocks of this leader have failed under CometBFT's rules."""
     needs_refused: bool = False
     """Whether refused extensions count, because a block of this leader has failed without a correct validator's."""
 
@@ -90,7 +90,7 @@ class Gathering:
     def on_block_failed(self, last_height: int) -> None:
         """Note that this leader has made no acceptable block with the extensions that it had for a height."""
         if self._rules.as_cometbft and last_height == self._pool.last.height:
-            self._wait.has_failed = True
+            self._wait.failures += 1
             self._wait.needs_refused = self._has_refused_correct()
 
     def _has_refused_correct(self) -> bool:
@@ -172,19 +172,26 @@ class Gathering:
         """Return the extensions for `propose`."""
         if not self._applies(state):
             return None
-        table = self._pool.last
-        keys = self._usable(Verdict.ACCEPTED)
-        is_verified = self._is_enough(keys)
-        if not is_verified:
-            keys = self._usable(Verdict.ACCEPTED, Verdict.LATE)
-        if not self._is_enough(keys) and self._is_enough(with_refused := self._usable(*self._counting)):
-            keys = with_refused
+        choices = self._choices(state.parameters.max_payload_bytes // PAYLOAD_DIVISOR)
+        keys = choices[self._wait.failures % len(choices)]
         if not (self._is_enough(keys) or self._rules.as_cometbft):
             return None
-        if is_verified or not self._wait.has_failed:  # otherwise the shortest may be junk, which the application drops
-            keys = self._fitting(keys, state.parameters.max_payload_bytes // PAYLOAD_DIVISOR)
-        block_hash = state.certificate.block_hash
+        table, block_hash = self._pool.last, state.certificate.block_hash
         return Extensions(table.validators, tuple(table.extension(key, block_hash) for key in sorted(keys)))
+
+    def _choices(self, room: int) -> list[list[bytes]]:
+        """List the sets that a leader tries in turn while its blocks fail.
+
+        It cannot tell why they fail: the shortest unverified extensions may be junk, and all may be too long.
+        """
+        verified = self._fitting(self._usable(Verdict.ACCEPTED), room)
+        if self._is_enough(verified) and self._length(verified) <= room:
+            return [verified]
+        keys = self._usable(Verdict.ACCEPTED, Verdict.LATE)
+        if not self._is_enough(keys) and self._is_enough(with_refused := self._usable(*self._counting)):
+            keys = with_refused
+        unverified = [self._fitting(keys, room), keys]
+        return [verified, *unverified] if self._is_enough(verified) else unverified
 
     def _fitting(self, keys: list[bytes], room: int) -> list[bytes]:
         """Leave out the longest extensions while they are too long together, so that no payload fails for them."""
@@ -220,8 +227,8 @@ class Gathering:
         has_quorum = self._is_enough(keys)
         if has_quorum and not self._may_get_shorter(keys, state.parameters.max_payload_bytes):
             wait.patient_until = None
-            if not self._is_enough(self._usable(Verdict.ACCEPTED)):
-                self._schedule_ask(None)  # the application may find junk among the others, and then needs the rest
+            if wait.failures or not self._is_enough(self._usable(Verdict.ACCEPTED)):
+                self._schedule_ask(None)  # these may include junk or be too long, so the application may need the rest
             return True
         if wait.view != view:
             wait.view, wait.led_at = view, self._clock.now
