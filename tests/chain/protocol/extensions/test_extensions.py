@@ -503,6 +503,23 @@ def test_a_chain_whose_application_gains_the_methods_goes_on(upgraded):
     assert bool(world.priced) == (upgraded == 4)
 
 
+@forms
+@pytest.mark.parametrize("has_signer", [False, True], ids=["key file", "signer"])
+def test_a_validator_that_was_down_for_its_removal_makes_up_for_a_withheld_extension(has_signer, as_cometbft):
+    prepare = (lambda world: world.use_signer(2)) if has_signer else None
+    world = oracles("pbft", (1, 1, 1, 1, 0), prepare, as_cometbft=as_cometbft, **ONE_LEADER)
+    last = world.checks.height + 3
+    world.nodes[2].crash()
+    decided = last - 1 if as_cometbft else last  # a deferred result lags by a block
+    world.changes = lambda height: (world.stakes((1, 1, 0, 1, 1)) if height == decided else None, None)
+    world.spoil(3, lambda each: [each] if each.height < last else [])
+    world.expect("the removal", lambda: world.checks.height == last)
+    world.nodes[3].crash()
+    world.nodes[2].start()
+    world.expect_blocks(1)
+    assert always_had_quorum(world)
+
+
 def test_validators_that_leave_with_their_extensions_only_delay_the_chain():
     def waits():
         return any("vote extensions" in status_of(node.machine).waiting_for for node in world.nodes)

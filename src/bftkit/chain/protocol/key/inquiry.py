@@ -47,9 +47,13 @@ class Inquiry:
         """List those of some peers that have not answered."""
         return [key for key in peers if key not in self._heights and key != self._own]
 
+    def _may_be_needed(self, state: ChainState) -> bool:
+        """Return whether the key has power, or has just lost it: the next block may need its vote extension."""
+        return self._own in state.validators or self._own in state.last_validators
+
     def ask(self, state: ChainState, peers: Iterable[bytes]) -> None:
-        """Send the question to those of some peers that have not answered it. A key without power has none."""
-        if not self.is_over and self._own in state.validators:
+        """Send the question to those of some peers that have not answered it, if the key may be needed."""
+        if not self.is_over and self._may_be_needed(state):
             self._outputs.send(self.unanswered(peers), self.question)
 
     def on_answer(self, peer: bytes, answer: LastVote) -> None:
@@ -69,7 +73,7 @@ class Inquiry:
             return
         self._timers.cancel(Timer.INQUIRY)
         validators = state.validators
-        if self._own not in validators:
+        if not self._may_be_needed(state):
             return
         if self._own_height != state.height:
             self._own_height = state.height
