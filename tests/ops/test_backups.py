@@ -58,6 +58,7 @@ def test_one_node_and_then_all_nodes_are_restored(networks, tmp_path, options):
     bftkit("backup", "restore", lost.path, file, "--with-application")
     network.start(lost)
     eventually(lambda: bftkit("wal", lost.path)["last_vote"])
+    eventually(lambda: fetch_status(lost).crash_margin == 1)  # its engine joins later than its first vote
     network.kill(second)
     height = fetch_status(first).height
     eventually(lambda: height + 5 in block_heights(first))  # this needs the restored validator

@@ -70,11 +70,14 @@ def stopped_nodes(tmp_path_factory) -> tuple[Path, Tree]:
 
 
 def outcome(tree: Tree, before: Tree) -> list[tuple[str, int, bytes | None]]:
-    """List the files with their modes, and the content of the settings that existed before. New keys are random."""
+    """List the files with their modes, and the content of the settings that existed before. New keys are random.
+
+    A kill just after the work leaves an empty lock file, which stays until a command has something to write.
+    """
     return sorted(
         (_RANDOM.sub("X", name), mode, content if name in before and name.endswith(".toml") else None)
         for name, (mode, content) in tree.items()
-        if not _KEPT_WHILE_OPEN.search(name)
+        if not _KEPT_WHILE_OPEN.search(name) and not (name.endswith(".lock") and content == b"")
     )
 
 

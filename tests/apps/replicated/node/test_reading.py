@@ -19,7 +19,7 @@ from bftkit.apps.replicated.node.readers import Readers
 from bftkit.apps.replicated.node.transaction import decode_payload
 from bftkit.errors import BlockPruned, NotAccepted, StateDamaged
 from tests.apps.replicated.node.blocks import WRITE, Blocks
-from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call
+from tests.apps.replicated.node.parts import KEYS, PATIENCE_S, Diary, Group, call, until
 from tests.apps.replicated.state.states import reachable
 
 runs: list[str] = []
@@ -347,7 +347,8 @@ async def test_readers_take_turns_by_name_and_get_half_of_the_time():
             tasks.start_soon(readers.run, name, lambda name=name: read(name))
         await anyio.wait_all_tasks_blocked()
     assert [name for name, _ in starts].index("a") <= 1 and starts[-1][1] - starts[0][1] > 4 * 0.04 - 0.01
-    assert not readers._queues and not readers._reads
+    assert not readers._reads
+    await until(lambda: not readers._queues)  # the thread drops its last job only after it has reported the result
 
 
 @pytest.mark.anyio
