@@ -6,9 +6,11 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from bftkit.chain.formats.block import vote_bytes
+from bftkit.chain.formats.block import FinalBlock, vote_bytes
 from bftkit.chain.formats.messages import (
+    CODEC,
     Blocks,
+    Certified,
     FetchHeight,
     FetchLastVote,
     LastVote,
@@ -18,7 +20,7 @@ from bftkit.chain.formats.messages import (
     Vote,
 )
 from bftkit.chain.formats.records import LostLog
-from bftkit.chain.protocol.events import Connected
+from bftkit.chain.protocol.events import Connected, Received
 from bftkit.chain.protocol.health.status import status_of
 from bftkit.chain.storage.store import ChainStore
 from bftkit.errors import LogLost
@@ -258,6 +260,41 @@ def test_a_barrier_is_answered_only_after_the_inquiry():
     answer(lone, 1)
     answer(lone, 2)
     assert lone.sent(SignedHeight) == [SignedHeight(OTHER, 0)]
+
+
+def test_a_removed_key_that_gets_power_again_asks_its_new_fellows():
+    world = chain("pbft", (1, 1, 1, 1, 1, 0, 0, 0), homes=False)
+    sets = {4: (1, 1, 1, 1, 0, 0, 0, 0), 5: (0, 0, 0, 0, 1, 1, 1, 1)}
+    world.changes = lambda height: (world.stakes(sets[height]) if height in sets else None, None)
+    node, loss = world.nodes[4], loss_of(world, 4)
+
+    def keeps_three_behind(_, receiver, message):
+        return receiver < 3 and world.nodes[receiver].height >= 4 and isinstance(message, (Vote, Certified, Blocks))
+
+    def hides_the_others(sender, receiver, message):
+        return keeps_three_behind(sender, receiver, message) or (receiver == 4 and sender >= 3)
+
+    world.drops = keeps_three_behind
+    world.start()
+    world.expect("the removal", lambda: node.height == 4)
+    loss.take_copy()
+    world.expect("its return", lambda: world.checks.height == 8)
+    world.set_busy(is_busy=False)
+    world.drops = hides_the_others
+    loss.strike()
+    world.expect("the old validators' answers", lambda: node.machine.abstention.inquiry.is_over)
+    fifth = FinalBlock(world.checks.blocks[5], world.checks.blocks[6].last_certificate)
+    world.drops = lambda sender, receiver, message: (
+        keeps_three_behind(sender, receiver, message) or (receiver == 4 and not isinstance(message, Status))
+    )
+    world.expect("a request for blocks", lambda: node.machine.fetcher.is_asked(world.keys[3]))
+    node.submit(Received(world.keys[3], CODEC.encode(Blocks((fifth,)))))
+    world.set_busy(is_busy=True)
+    world.run(2_000)
+    assert node.height == 5 and node.machine.ordering is None
+    world.drops = None
+    world.expect("its engine", lambda: node.machine.ordering is not None)
+    assert "lost-log" in {each.code for each in node.reports}
 
 
 def test_only_a_genuine_vote_makes_a_validator_abstain():

@@ -26,6 +26,7 @@ def enter_epoch(node: Parts) -> None:
     node.peers.set_validators(state.validators)
     node.health.on_new_epoch(state)
     node.watchdog.on_new_epoch(state)
+    node.abstention.inquiry.on_new_epoch(state)
     node.epochs.leave()
     if node.lacks_engine and not node.abstention.holds(state):
         node.epochs.start(state)

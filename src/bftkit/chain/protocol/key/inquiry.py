@@ -7,6 +7,9 @@ reported. It has then also seen every vote of its own in the certificates of tho
 
 The answers are final heights, not signed ones as in a barrier. Otherwise validators that all restart between their
 votes and the certificate would wait for each other.
+
+A key that has just lost its power asks too, so that it can sign for its last block. Those answers say nothing about a
+later set in which it has power again, so it then asks anew.
 """
 
 from collections.abc import Iterable
@@ -42,6 +45,12 @@ class Inquiry:
         self._heights: dict[bytes, int] = {}
         """The height in each peer's first answer."""
         self.is_over: bool = False
+        self._has_ended_without_power = False
+
+    def on_new_epoch(self, state: ChainState) -> None:
+        """Begin again if the key has power for the first time since the inquiry has ended without any."""
+        if self._has_ended_without_power and self._own in state.validators:
+            self.is_over = self._has_ended_without_power = False
 
     def unanswered(self, peers: Iterable[bytes]) -> list[bytes]:
         """List those of some peers that have not answered."""
@@ -89,6 +98,7 @@ class Inquiry:
                 self._timers.set(Timer.INQUIRY, deadline)
                 return
         self.is_over = True
+        self._has_ended_without_power = self._own not in validators
         self._heights = {}
 
     def _level_peers(self, own_height: int) -> list[bytes]:
