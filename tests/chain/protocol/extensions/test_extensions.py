@@ -481,6 +481,19 @@ def test_by_cometbfts_rules_a_long_extension_gives_way_to_a_late_one(long_one):
     world.expect_blocks(1)
 
 
+@forms
+def test_light_keys_do_not_displace_longer_extensions_that_would_fit(as_cometbft, monkeypatch):
+    def prepare(world):
+        for node in world.nodes:
+            node.ledger.size = 3_001 if node.instance < 2 else 3_000
+
+    monkeypatch.setattr(OracleLedger, "extend", lambda ledger, _: bytes(ledger.size))
+    monkeypatch.setattr(OracleLedger, "validate_extension", lambda *_: True)
+    rules = {"max_payload_bytes": 10_000, "block_interval_ms": 100}
+    world = oracles("pbft", (6, 3, 1, 1, 1, 1), prepare, as_cometbft=as_cometbft, **rules)
+    assert {tuple(each.validator for each in context.extensions) for context in world.given} == {tuple(world.keys[:2])}
+
+
 def leaders_with_junk(world) -> set[bytes]:
     return {context.proposer for context in world.given for each in context.extensions if each.data == b"junk"}
 

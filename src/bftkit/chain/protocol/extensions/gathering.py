@@ -194,14 +194,29 @@ class Gathering:
         return [verified, *unverified] if self._is_enough(verified) else unverified
 
     def _fitting(self, keys: list[bytes], room: int) -> list[bytes]:
-        """Leave out the longest extensions while they are too long together, so that no payload fails for them."""
-        sizes = {key: len(self._pool.last.entries[key].data) for key in keys}
+        """Leave out extensions while they are too long together, so that no payload fails for them.
+
+        The longest go first, or else those that are longest for their power: many light keys could otherwise take the
+        place of a heavy one. What remains is at most one extension longer than the shortest quorum, or fits.
+        """
+        if self._length(keys) <= room:
+            return keys
+        table = self._pool.last
+        powers = dict(table.validators.stakes)
+        by_length = sorted(keys, key=lambda key: len(table.entries[key].data), reverse=True)
+        by_share = sorted(keys, key=lambda key: len(table.entries[key].data) / powers[key], reverse=True)
+        rests = self._without_first(by_length, room), self._without_first(by_share, room)
+        return min(rests, key=lambda rest: max(room, self._length(rest)))
+
+    def _without_first(self, keys: list[bytes], room: int) -> list[bytes]:
+        """Leave out extensions in their order until the rest fit, except for those that the quorum needs."""
         excess = self._length(keys) - room
-        for longest in sorted(keys, key=sizes.__getitem__, reverse=True) if excess > 0 else ():
-            if excess > 0 and self._is_enough(rest := [key for key in keys if key != longest]):
-                keys = rest
-                excess -= sizes[longest]
-        return keys
+        kept = keys
+        for first in keys:
+            if excess > 0 and self._is_enough(rest := [key for key in kept if key != first]):
+                kept = rest
+                excess -= len(self._pool.last.entries[first].data)
+        return kept
 
     def _length(self, keys: Collection[bytes]) -> int:
         table = self._pool.last
