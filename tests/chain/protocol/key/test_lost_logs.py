@@ -80,6 +80,21 @@ def test_the_leader_comes_back_by_itself_in_a_later_epoch(engine, kind, homes):
     assert homes or "lost-log" in {each.code for each in node.reports}
 
 
+@pytest.mark.parametrize("homes", [True, False], ids=["home", "no home"])
+def test_a_node_never_shows_the_full_margin_while_it_abstains(homes):
+    world = running(homes=homes)
+    node, margins = world.nodes[0], []
+    loss_of(world, 0).strike()
+
+    def has_returned() -> bool:
+        if node.machine is not None and node.machine.abstention.is_lost(node.machine.state):
+            margins.append(status_of(node.machine).crash_margin)
+        return bool(margins) and node.machine.ordering is not None
+
+    world.expect("the return", has_returned)
+    assert max(margins) == 0
+
+
 def test_a_home_needs_no_honest_peer():
     """A liar, a validator that has been away and the emptied one are a quorum that seems to be at the genesis."""
     world = chain(homes=True)

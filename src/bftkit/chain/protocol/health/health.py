@@ -323,6 +323,10 @@ class Health:
     def diagnose(self, node: Observation, heard: dict[bytes, Peer]) -> Diagnosis:
         """Return the trouble as of now, and whether the node is catching up. A start needs no tick to be ready."""
         troubles = list(self.troubles.values())
+        is_lost = node.abstains and self._settings.key in node.state.validators
+        if is_lost and Topic(TroubleCode.RESTORED) not in self.troubles:
+            # A start must not show the full margin meanwhile, or the operator would stop the next validator.
+            troubles.append(symptoms.of_own_handicap(Handicap.LOST_LOG))
         if self._has_joined and not node.needs_snapshot:
             return Diagnosis(troubles, self._is_behind)
         height = self.chain_height(node, heard)
@@ -364,8 +368,7 @@ class Health:
             name = node.call.__struct_config__.tag
             yield Trouble(TroubleCode.SLOW_APPLICATION, f"the application's {name} takes more than {took_ms:,} ms")
         if handicap in symptoms.HANDICAPS:
-            code, text = symptoms.HANDICAPS[handicap]
-            yield Trouble(code, f"this node {text}", costs_votes=True)
+            yield symptoms.of_own_handicap(handicap)
         lead_ms = state.time_ms - self._clock.wall_ms
         if lead_ms > settings.drift_ms and state.certificate.votes:
             text = f"the clock of this node is {lead_ms:,} ms behind the time of the last block"

@@ -25,6 +25,12 @@ HANDICAPS = {
 """The trouble that each handicap is, with a sentence that lacks its subject."""
 
 
+def of_own_handicap(handicap: Handicap) -> Trouble:
+    """Return the trouble that one of the `HANDICAPS` is for this node."""
+    code, text = HANDICAPS[handicap]
+    return Trouble(code, f"this node {text}", costs_votes=True)
+
+
 class Link(NamedTuple):
     """What NTP derives from the lags in both directions."""
 
