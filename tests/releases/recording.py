@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 import anyio
 
 from bftkit.chain import ScheduledSwap, write_genesis
-from bftkit.chain.formats.messages import CODEC, Vote
+from bftkit.chain.formats.messages import CODEC, Vote, has_type
 from bftkit.chain.keys.signer.directory import create_signer
 from bftkit.chain.storage.files import FileStorage
 from bftkit.chain.storage.store import ChainStore
@@ -59,7 +59,7 @@ class _WithoutLastVote:
         self._transport, self._height, self._votes = transport, height, votes
 
     async def send(self, peer: bytes, data: bytes) -> None:
-        if isinstance(message := CODEC.decode(data), Vote) and message.height == self._height:
+        if has_type(data, Vote) and (message := CODEC.decode(data)).height == self._height:
             self._votes[self] = message
         else:
             await self._transport.send(peer, data)
