@@ -46,7 +46,9 @@ def test_each_engine_for_real_chains_is_recorded():
     ("release", "name"),
     [pytest.param(release, name, id=f"{release.name}-{name}") for release in RELEASES for name in chains_of(release)],
 )
-@pytest.mark.quick("*-killed", "*-class-raft-stopped", "*-own-hotstuff-stopped", "*-abci-pbft-stopped")
+@pytest.mark.quick(
+    "0.5-*-killed", "0.5-class-raft-*", "0.5-own-hotstuff-*", "0.5-abci-pbft-*", "0.6-own-minimmit-killed"
+)
 def test_an_upgraded_chain_replays_its_blocks_makes_more_and_swaps(release, name, tmp_path):
     kind, engine, _ = name.split("-")
     unpack(release / "chains" / f"{name}.tar.xz", tmp_path)
