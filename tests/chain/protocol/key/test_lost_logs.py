@@ -22,6 +22,7 @@ from bftkit.chain.formats.messages import (
 from bftkit.chain.formats.records import LostLog
 from bftkit.chain.protocol.events import Connected, Received
 from bftkit.chain.protocol.health.status import status_of
+from bftkit.chain.protocol.key.inquiry import SILENCE_MS
 from bftkit.chain.storage.store import ChainStore
 from bftkit.errors import LogLost
 from bftkit.testing.simulator.engine_checks import EngineChecks
@@ -310,6 +311,27 @@ def test_a_removed_key_that_gets_power_again_asks_its_new_fellows():
     world.drops = None
     world.expect("its engine", lambda: node.machine.ordering is not None)
     assert "lost-log" in {each.code for each in node.reports}
+
+
+def test_a_key_that_becomes_a_quorum_by_itself_late_in_its_catch_up_still_waits_for_answers():
+    world = chain("hotstuff", (1, 0), homes=False)
+    world.changes = lambda height: (world.stakes((1, 9)) if height == 2 else None, None)
+    node = world.nodes[1]
+    node.may_halt = True
+    world.start()
+    world.expect_blocks(5)
+    world.drops = lambda _, receiver, message: receiver == 1 and isinstance(message, Blocks)
+    loss_of(world, 1).strike()
+    world.run(SILENCE_MS)
+    world.expect("a request for blocks", lambda: node.machine.fetcher.is_asked(world.keys[0]))
+    blocks = world.checks.blocks
+    until_its_power = tuple(FinalBlock(blocks[height], blocks[height + 1].last_certificate) for height in (1, 2))
+    node.submit(Received(world.keys[0], CODEC.encode(Blocks(until_its_power))))
+    world.run(1_000)
+    assert node.height == 2 and node.machine.ordering is None
+    world.drops = None
+    world.run(10_000, lambda: node.error is not None)
+    assert isinstance(node.error, LogLost)
 
 
 def test_only_a_genuine_vote_makes_a_validator_abstain():

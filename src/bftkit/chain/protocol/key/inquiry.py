@@ -38,10 +38,9 @@ class Inquiry:
         self._outputs = context.outputs
         self._own = context.settings.key
         self.question: FetchLastVote = FetchLastVote(hash_of("inquiry", self._own, clock.wall_ms, clock.now))
-        self._began = clock.now
         self._own_height = -1
         self._reached_at = clock.now
-        """When this node has reached that height."""
+        """When this node has reached that height. Waits count from then, because the key may just have got power."""
         self._heights: dict[bytes, int] = {}
         """The height in each peer's first answer."""
         self.is_over: bool = False
@@ -114,5 +113,5 @@ class Inquiry:
             return self._reached_at + max(UNPROVED_MS, self._settings.timeout_ms)
         may_have_peers = len(state.validators.keys) > 1 or self._settings.expects_peers
         if (may_have_peers and not level) or self.unanswered(connected):
-            return self._began + max(SILENCE_MS, self._settings.timeout_ms)
+            return self._reached_at + max(SILENCE_MS, self._settings.timeout_ms)
         return None
