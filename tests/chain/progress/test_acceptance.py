@@ -22,6 +22,15 @@ def test_the_chain_continues_if_the_price_moves_during_an_outage(engine, stage):
     world.expect_blocks(2, within_ms=10_000)
 
 
+def test_a_new_leader_does_not_pause_after_a_block_that_has_spanned_an_outage():
+    world = steady("raft")
+    world.run(DELAY_MS)
+    world.drops = lambda sender, receiver, message: True
+    world.run_coarsely(30_000, 3_000)
+    world.drops = None
+    world.expect_blocks(3, within_ms=2_000)
+
+
 @engines
 def test_a_refusal_expires_so_that_a_short_disagreement_costs_no_leader(engine):
     world = steady(engine, term_ms=ONE_TERM)

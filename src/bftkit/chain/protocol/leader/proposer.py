@@ -155,7 +155,7 @@ class Proposer:
         self.failure: str = ""
         """Why `propose` has given no usable answer, since it last gave one."""
         self._pace_ms = 0
-        """The shortest time between two blocks."""
+        """The shortest time between two blocks that overlap."""
         self._retry_at = self._clock.now
         self._proof_at: int | None = None
         """Until when a deferred result waits."""
@@ -270,7 +270,8 @@ class Proposer:
         if not (is_required or demand.may_have_work) or not self.knows_time(state):
             return None
         interval_ms = state.parameters.block_interval_ms
-        call_at = max(self._retry_at, demand.built_at + max(self._pace_ms, interval_ms))
+        pace_ms = self._pace_ms if ancestors else 0  # the last block may have spanned an outage
+        call_at = max(self._retry_at, demand.built_at + max(pace_ms, interval_ms))
         call_at = max(call_at, (demand.parent_at if ancestors else demand.committed_at) + interval_ms)
         if self._mempool is None or self._clock.now < call_at or is_required:
             return call_at
