@@ -20,7 +20,7 @@ ROLES = {
     "only a child of the last block counts": "builds on rivals",
     "an engine without a block is told to replace its leader": "never proposes",
     "a silent leader is suspected": "never proposes",
-    "a fast block shortens the timeout": "never proposes",
+    "one leader does not lengthen the timeout": "never proposes",
     "a void decision is no progress": "orders void references",
     "all validators watch the term": "is slow",
     "a vote that waits goes to all": "keeps certificates",
