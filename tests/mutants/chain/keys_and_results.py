@@ -89,6 +89,13 @@ _LOST_LOGS = (
         lost_logs.test_a_running_validator_stops_signing_at_a_block_with_its_twins_vote,
     ),
     broken(
+        "a sole quorum looks for its vote in the next change of the validators",
+        f"{_ABSTENTION}.witnesses",
+        answering([]),
+        lost_logs.test_an_emptied_founder_learns_of_its_votes_from_peers_that_have_pruned_them,
+        (1, 1, 1, 1),
+    ),
+    broken(
         "peers cannot shorten an abstention",
         f"{_ABSTENTION}._highest_possible_vote",
         by(lambda abstention, barrier_height: barrier_height + 1),

@@ -22,7 +22,7 @@ from bftkit.chain.formats.messages import (
 from bftkit.chain.formats.records import LostLog
 from bftkit.chain.protocol.events import Connected, Received
 from bftkit.chain.protocol.health.status import status_of
-from bftkit.chain.protocol.key.inquiry import SILENCE_MS
+from bftkit.chain.protocol.key.inquiry import SILENCE_MS, UNPROVED_MS
 from bftkit.chain.storage.store import ChainStore
 from bftkit.errors import LogLost
 from bftkit.testing.simulator.engine_checks import EngineChecks
@@ -94,6 +94,32 @@ def test_a_node_never_shows_the_full_margin_while_it_abstains(homes):
 
     world.expect("the return", has_returned)
     assert max(margins) == 0
+
+
+@pytest.mark.parametrize("stakes", [(1, 1, 1, 1), (0, 1, 1, 1)], ids=["joined", "removed"])
+@pytest.mark.quick("joined")
+@pytest.mark.full
+def test_an_emptied_founder_learns_of_its_votes_from_peers_that_have_pruned_them(stakes):
+    world = chain(powers=(1, 0, 0, 0), homes=False)
+    founder = world.nodes[0]
+    list_peers(founder)
+    world.changes = lambda height: (world.stakes(stakes) if height == 2 else None, None)
+    for node in world.nodes:
+        node.ledger.retained = 4
+    world.start()
+    world.expect_blocks(6)
+    founder.crash()
+    world.expect_blocks(20)
+    world.set_busy(is_busy=False)
+    world.run(2_000)
+    for node in world.nodes[1:]:
+        node.crash()
+        node.start()
+    assert world.nodes[1].machine.first_block > 2
+    loss_of(world, 0).strike()
+    world.expect("the proof", lambda: "lost-log" in {each.code for each in founder.reports}, within_ms=5_000)
+    world.run_coarsely(2 * UNPROVED_MS, 10_000)
+    assert founder.machine.ordering is None
 
 
 def test_a_home_needs_no_honest_peer():

@@ -23,7 +23,7 @@ cost little: it shortens no term, and it makes no block due, or a validator coul
 
 from collections.abc import Callable, Collection, Iterable
 
-from bftkit.chain.formats.block import FinalBlock, vote_bytes
+from bftkit.chain.formats.block import Certificate, FinalBlock, vote_bytes
 from bftkit.chain.formats.messages import SeenVote
 from bftkit.chain.formats.records import AcceptedRisk, LiveRecords, LostLog
 from bftkit.chain.formats.state import ChainState
@@ -177,12 +177,27 @@ class Abstention:
 
     def on_blocks(self, blocks: Iterable[FinalBlock]) -> None:
         """Look for votes of this key in final blocks, before they are stored."""
-        key = self._settings.key
         for final in blocks:
-            for certificate in (final.block.last_certificate, final.certificate):
-                if self._is_unexplained(certificate.height) and key in certificate.signers:
-                    signature = dict(certificate.votes)[key]
-                    self.on_own_vote(SeenVote(certificate.height, certificate.result.hash, signature))
+            self.on_certificate(final.block.last_certificate)
+            self.on_certificate(final.certificate)
+
+    def on_certificate(self, certificate: Certificate) -> None:
+        """Look for a vote of this key in a certificate, which need not be verified."""
+        key = self._settings.key
+        if self._is_unexplained(certificate.height) and key in certificate.signers:
+            signature = dict(certificate.votes)[key]
+            self.on_own_vote(SeenVote(certificate.height, certificate.result.hash, signature))
+
+    def witnesses(self, state: ChainState) -> list[bytes]:
+        """List the peers to ask for the next change of the validators, whose certificate would show a lost log.
+
+        A key that is a quorum by itself ends its inquiry if peers only claim to be ahead. They may have pruned those
+        blocks, and forgotten its votes. But it must have voted for that change, and pruning keeps the certificate.
+        """
+        is_open = not (self.inquiry.is_over or self._accepts_risk or self.lost_height == UNKNOWN)
+        if is_open and state.validators.is_quorum([self._settings.key]):
+            return self.inquiry.peers_ahead(state.height)
+        return []
 
     def on_signer(self, occupant: Occupant, signed_height: int) -> None:
         """Compare the log with what the signer knows, and go on with the claim of its seat."""

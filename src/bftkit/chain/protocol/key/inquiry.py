@@ -100,6 +100,10 @@ class Inquiry:
         self._has_ended_without_power = self._own not in validators
         self._heights = {}
 
+    def peers_ahead(self, own_height: int) -> list[bytes]:
+        """List the peers that have reported blocks that this node lacks."""
+        return [key for key, height in self._heights.items() if height > own_height]
+
     def _level_peers(self, own_height: int) -> list[bytes]:
         """List the peers that have reported no block that this node lacks."""
         return [key for key, height in self._heights.items() if height <= own_height]
