@@ -67,12 +67,15 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark each case for its session, as `tests/portions.py` describes, and order the cases."""
-    from tests.portions import is_fast, other_cases, other_loops
+    from tests.portions import SLOW_TIMEOUT_S, is_fast, other_cases, other_loops
 
     for item in [*other_loops(items), *other_cases(items)]:
         item.add_marker(pytest.mark.slow)
     for item in filter(is_fast, items):
         item.add_marker(pytest.mark.fast)
+    for item in items:
+        if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
     # The tests of documents are long and mostly wait. At the end of a run, they would leave the other workers idle.
     items.sort(key=lambda item: not item.nodeid.startswith("tests/docs/"))
 

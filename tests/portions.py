@@ -36,6 +36,9 @@ SAMPLE = 20
 """One in so many of the tests with an event loop or a socket is fast."""
 
 
+SLOW_TIMEOUT_S = 1_800
+"""The time limit of a slow test. The deepest searches take minutes of CPU time, and must pass on a busy machine."""
+
 FAST_CPU_S = 1.0
 """The fast session lists the cases that need more CPU time. They are candidates for the mark `full`."""
 

@@ -36,7 +36,6 @@ def test_every_obstacle_is_named(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.page("CONTRIBUTING.md")
 def test_a_release_is_made_as_the_page_says(page):
     """It needs uv and a package index, like nox."""

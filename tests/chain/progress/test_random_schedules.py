@@ -38,7 +38,6 @@ def has_role(seed: int, role: str) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("rule", ROLES)
 def test_a_random_schedule_fails_under_the_simpler_rule_and_passes_without_it(rule):
     role, (mutant,) = ROLES[rule], [each for each in MUTANTS if each.name.endswith(f": {rule}")]

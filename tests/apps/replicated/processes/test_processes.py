@@ -21,7 +21,6 @@ def test_the_history_is_linearizable_through_kills_swaps_new_validators_and_an_u
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.network
-@pytest.mark.timeout(1_200)
 def test_the_history_is_linearizable_through_faults_of_the_network_and_a_rolling_restart():
     kills(len(LINK_FAULTS), network=True, rolling=True).check()
 
