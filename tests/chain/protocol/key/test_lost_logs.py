@@ -11,6 +11,7 @@ from bftkit.chain.formats.messages import (
     CODEC,
     Blocks,
     Certified,
+    Changes,
     FetchHeight,
     FetchLastVote,
     LastVote,
@@ -120,6 +121,41 @@ def test_an_emptied_founder_learns_of_its_votes_from_peers_that_have_pruned_them
     world.expect("the proof", lambda: "lost-log" in {each.code for each in founder.reports}, within_ms=5_000)
     world.run_coarsely(2 * UNPROVED_MS, 10_000)
     assert founder.machine.ordering is None
+
+
+@pytest.mark.parametrize("obstacle", ["seeks a snapshot", "no vote in the first change"])
+@pytest.mark.full
+def test_a_founder_that_is_set_back_finds_its_vote_in_any_changes_that_it_gets(obstacle):
+    world = chain(powers=(1, 0, 0, 0), homes=False)
+    founder = world.nodes[0]
+    list_peers(founder)
+    stakes = {10: (9, 1, 1, 0), 12: (0, 1, 1, 1)}
+    world.changes = lambda height: (world.stakes(stakes[height]) if height in stakes else None, None)
+    for node in world.nodes:
+        node.ledger.retained = 4
+    loss = loss_of(world, 0)
+    world.start()
+    world.expect("the copy", lambda: founder.height >= 8)
+    loss.take_copy()
+    world.expect_blocks(16)
+    world.set_busy(is_busy=False)
+    for node in world.nodes[1:]:
+        node.crash()
+        node.start()
+
+    def drops(sender, receiver, message) -> bool:
+        if receiver != 0 or not isinstance(message, Changes):
+            return False
+        if obstacle == "seeks a snapshot":
+            return founder.machine.download is None
+        (header, certificate), *later = message.changes
+        reply = replace(message, changes=((header, replace(certificate, votes=())), *later))
+        founder.submit(Received(world.keys[sender], CODEC.encode(reply)))
+        return True
+
+    world.drops = drops
+    loss.strike()
+    world.expect("the proof", lambda: "lost-log" in {each.code for each in founder.reports}, within_ms=10_000)
 
 
 def test_a_home_needs_no_honest_peer():

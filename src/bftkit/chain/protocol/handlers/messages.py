@@ -232,11 +232,15 @@ def _on_last_vote(node: Parts, peer: bytes, answer: messages.LastVote) -> None:
             node.abstention.on_own_vote(answer.vote)
 
 
-def _on_changes_of_witness(node: Parts, peer: bytes, reply: messages.Changes) -> None:
-    if node.fetcher.is_asked(peer, request := messages.FetchChanges(reply.first)):
+def _on_changes(node: Parts, peer: bytes, reply: messages.Changes) -> None:
+    """Look for a vote of this key in changes of the validators, also if the search for a snapshot needs them."""
+    request = messages.FetchChanges(reply.first)
+    if not node.fetcher.is_asked(peer, request):
+        return
+    if node.syncing is None:
+        node.abstention.on_changes(certificate for _, certificate in reply.changes)
+    if node.download is None:
         node.fetcher.on_reply(peer, request, has_supplied=False)  # unless it shows the loss, another peer is asked
-        for _, certificate in reply.changes[:1]:
-            node.abstention.on_certificate(certificate)
 
 
 # --- Blocks, snapshots and transactions -------------------------------------------------------------------------------
@@ -245,9 +249,8 @@ def _on_changes_of_witness(node: Parts, peer: bytes, reply: messages.Changes) ->
 def _on_reply(node: Parts, peer: bytes, reply: messages.Reply) -> None:
     if node.repairs.on_reply(peer, reply):
         return
-    if isinstance(reply, messages.Changes) and node.download is None:
-        _on_changes_of_witness(node, peer, reply)
-        return
+    if isinstance(reply, messages.Changes):
+        _on_changes(node, peer, reply)
     was_asked = node.fetcher.is_asked(peer)
     node.catch_up.on_reply(peer, reply, node.state, node.epochs.current)
     if was_asked and isinstance(reply, messages.Blocks):

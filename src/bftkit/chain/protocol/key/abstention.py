@@ -178,10 +178,15 @@ class Abstention:
     def on_blocks(self, blocks: Iterable[FinalBlock]) -> None:
         """Look for votes of this key in final blocks, before they are stored."""
         for final in blocks:
-            self.on_certificate(final.block.last_certificate)
-            self.on_certificate(final.certificate)
+            self._on_certificate(final.block.last_certificate)
+            self._on_certificate(final.certificate)
 
-    def on_certificate(self, certificate: Certificate) -> None:
+    def on_changes(self, certificates: Iterable[Certificate]) -> None:
+        """Examine the last change of the validators that names this key. A peer may lack the earlier ones."""
+        if own := [each for each in certificates if self._settings.key in each.signers]:
+            self._on_certificate(own[-1])
+
+    def _on_certificate(self, certificate: Certificate) -> None:
         """Look for a vote of this key in a certificate, which need not be verified."""
         key = self._settings.key
         if self._is_unexplained(certificate.height) and key in certificate.signers:
