@@ -9,7 +9,18 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.chain import EngineChoice
-from bftkit.chain.formats.messages import Blocks, EngineMessage, FetchVoucher, Message, Proposal, Reply, Vote, Voucher
+from bftkit.chain.formats.messages import (
+    Blocks,
+    Copy,
+    EngineMessage,
+    Extended,
+    FetchVoucher,
+    Message,
+    Proposal,
+    Reply,
+    Vote,
+    Voucher,
+)
 from bftkit.chain.protocol.events import Received
 from bftkit.chain.protocol.machine import Machine
 from bftkit.core.ids import DECODE_ERRORS, canonical
@@ -17,7 +28,9 @@ from bftkit.core.statement import SignedMessage, statement_bytes
 from bftkit.testing.adversary.mutation import mutations, with_value
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.simulator.byzantine import signed
+from bftkit.testing.simulator.rot import Rot
 from bftkit.testing.simulator.world import ChainWorld
+from tests.chain.protocol.extensions.oracles import OracleWorld
 from tests.chain.worlds import EXACT
 
 ATTACKER, NEWCOMER = 3, 4
@@ -130,6 +143,28 @@ def run(engine: str, sweep: Sweep, **limits: int) -> None:
     world.expect_blocks(2)
 
 
+def run_with_shards_extensions_and_repairs(engine: str, sweep: Sweep) -> None:
+    """Give the attacker occasions for the messages that a plain chain does not need."""
+    world = OracleWorld((4, 4, 4, 3), engine, EXACT, block_interval_ms=100, term_ms=300, coded_above_bytes=0)
+    attacker, only_attacker_until_ms = world.corrupt(ATTACKER, sweep.send), 0
+
+    def drops(sender, receiver, message) -> bool:
+        if isinstance(message, Extended):
+            return receiver == ATTACKER and message.height % 2 == 0  # so it has to ask
+        return isinstance(message, Copy) and sender != ATTACKER and world.now_ms < only_attacker_until_ms
+
+    world.drops = drops
+    world.set_busy(is_busy=True)
+    world.start()
+    world.expect_blocks(20)
+    for node in (world.nodes[0], attacker):
+        only_attacker_until_ms = world.now_ms + 3_000
+        rot = Rot(world, node, Random(0))
+        rot.damage(2)
+        rot.expect_repair()
+    world.expect_blocks(2)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 def test_no_single_field_breaks_an_invariant_or_stalls_the_chain(engine):
@@ -138,6 +173,8 @@ def test_no_single_field_breaks_an_invariant_or_stalls_the_chain(engine):
     small = {"inline_bytes": 8, "collect_above": 2}
     for sweep.burst, limits in ((1, {}), (8, small), (ALL, {}), (ALL, small)):
         run(engine, sweep, **limits)
+    for sweep.burst in (1, 8, ALL):
+        run_with_shards_extensions_and_repairs(engine, sweep)
     assert set(get_args(Message)) <= {kind for kind, *_ in sweep.tried}
 
 

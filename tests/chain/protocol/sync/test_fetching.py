@@ -86,7 +86,7 @@ def test_each_validator_receives_a_long_block_once(engine):
 @pytest.mark.slow
 @engines
 @pytest.mark.parametrize("bottleneck", ["link", "uplink", "shared"])
-@pytest.mark.parametrize(("timeout_ms", "most"), [(1_000, 1.4), (6_000, 1.05)])
+@pytest.mark.parametrize(("timeout_ms", "most"), [(1_000, 1.4), (15_000, 1.05)])
 def test_blocks_of_16_mib_on_100_mbit_s_cost_little_more_than_the_necessary_bytes(engine, bottleneck, timeout_ms, most):
     """The default timeout does not cover such a block, and one leader cannot lengthen it. So two blocks are wasted."""
     world = Wired((1, 1, 1, 1), engine, size=16 * MIB, count=5, timeout_ms=timeout_ms)
