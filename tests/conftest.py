@@ -67,9 +67,9 @@ def anyio_backend(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark each case for its session, as `tests/portions.py` describes, and order the cases."""
-    from tests.portions import SLOW_TIMEOUT_S, is_fast, other_cases, other_loops
+    from tests.portions import SLOW_TIMEOUT_S, is_fast, other_cases, other_loops, second_cases
 
-    for item in [*other_loops(items), *other_cases(items)]:
+    for item in [*other_loops(items), *other_cases(items), *second_cases(items)]:
         item.add_marker(pytest.mark.slow)
     for item in filter(is_fast, items):
         item.add_marker(pytest.mark.fast)

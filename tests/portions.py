@@ -4,6 +4,7 @@
 """
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
@@ -31,6 +32,9 @@ NOT_FAST = tuple(
     )
 )
 """Tests of tools, documents and conventions, and those that simulate long runs. The fast session imports none."""
+
+LONG_SIMULATIONS = ("tests/testing/", "tests/chain/progress/", "tests/chain/protocol/extensions/")
+"""Where most cases simulate a long run. Unless a test has the mark `quick`, every second of its cases is slow."""
 
 SAMPLE = 20
 """One in so many of the tests with an event loop or a socket is fast."""
@@ -73,6 +77,17 @@ def other_cases(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
             else:
                 others.append((test, item))
     return (item for test, item in others if test in represented)
+
+
+def second_cases(items: Iterable[pytest.Item]) -> Iterator[pytest.Item]:
+    """Yield every second case of each test among the `LONG_SIMULATIONS`."""
+    counts: Counter[str] = Counter()
+    for item in items:
+        marks = {mark.name for mark in item.iter_markers()}
+        if item.nodeid.startswith(LONG_SIMULATIONS) and not marks & {"slow", "quick", "page"}:
+            counts[test := item.nodeid.partition("[")[0]] += 1
+            if counts[test] % 2 == 0:
+                yield item
 
 
 def one_in(step: int, cases: Iterable[Any]) -> list[Any]:
