@@ -14,6 +14,7 @@ from bftkit.chain.formats.messages import (
     Changes,
     FetchHeight,
     FetchLastVote,
+    Handicap,
     LastVote,
     SeenVote,
     SignedHeight,
@@ -23,6 +24,7 @@ from bftkit.chain.formats.messages import (
 from bftkit.chain.formats.records import LostLog
 from bftkit.chain.protocol.events import Connected, Received
 from bftkit.chain.protocol.health.status import status_of
+from bftkit.chain.protocol.health.trouble import TroubleCode
 from bftkit.chain.protocol.key.inquiry import SILENCE_MS, UNPROVED_MS
 from bftkit.chain.storage.store import ChainStore
 from bftkit.errors import LogLost
@@ -95,6 +97,16 @@ def test_a_node_never_shows_the_full_margin_while_it_abstains(homes):
 
     world.expect("the return", has_returned)
     assert max(margins) == 0
+
+
+def test_a_peer_counts_a_lost_log_against_the_margin_at_its_next_tick():
+    world = running(homes=True)
+    node, peer = world.nodes[0], world.nodes[1].machine
+    loss_of(world, 0).strike()
+    world.expect("the news", lambda: node.machine and node.machine.health.vitals.handicap is Handicap.LOST_LOG)
+    world.run(2 * peer.context.settings.tick_ms)
+    assert (TroubleCode.RESTORED, world.keys[0]) in peer.health.troubles
+    assert status_of(peer).crash_margin == 0
 
 
 @pytest.mark.parametrize("stakes", [(1, 1, 1, 1), (0, 1, 1, 1)], ids=["joined", "removed"])

@@ -2,6 +2,7 @@
 
 Time is counted in ticks, so that a pause of this node blames no peer. Trouble begins when it was found at every tick of
 a *period*, and ends when it was absent for as long. A period is a leader timeout, or a second if that is longer.
+A lost log is certain, so it counts at once.
 """
 
 from collections import Counter, deque
@@ -257,14 +258,20 @@ class Health:
         for topic in self.troubles | found:
             is_changing = (topic in found) != (topic in self.troubles)
             ticks = before.get(topic, 0) + 1
-            is_lag = topic.code is TroubleCode.BEHIND and topic in found
-            patience = max(self._patient_ticks, self.stall.usual_ticks) if is_lag else 0
-            if is_changing and ticks < max(self._period, patience):
+            needed = self._ticks_to_begin(topic.code) if topic in found else self._period
+            if is_changing and ticks < needed:
                 self._changing[topic] = ticks
             elif topic in found:
                 self.troubles[topic] = found[topic]
             else:
                 del self.troubles[topic]
+
+    def _ticks_to_begin(self, code: TroubleCode) -> int:
+        if code is TroubleCode.RESTORED:
+            return 1  # it is certain, and a full margin would tell the operator to stop the next validator
+        if code is TroubleCode.BEHIND:
+            return max(self._period, self._patient_ticks, self.stall.usual_ticks)
+        return self._period
 
     @property
     def _patient_ticks(self) -> int:
@@ -324,8 +331,7 @@ class Health:
         """Return the trouble as of now, and whether the node is catching up. A start needs no tick to be ready."""
         troubles = list(self.troubles.values())
         is_lost = node.abstains and self._settings.key in node.state.validators
-        if is_lost and Topic(TroubleCode.RESTORED) not in self.troubles:
-            # A start must not show the full margin meanwhile, or the operator would stop the next validator.
+        if is_lost and Topic(TroubleCode.RESTORED) not in self.troubles:  # no tick has found it yet
             troubles.append(symptoms.of_own_handicap(Handicap.LOST_LOG))
         if self._has_joined and not node.needs_snapshot:
             return Diagnosis(troubles, self._is_behind)
