@@ -90,7 +90,7 @@ _LOST_LOGS = (
     ),
     broken(
         "a sole quorum looks for its vote in the next change of the validators",
-        f"{_ABSTENTION}.witnesses",
+        f"{_ABSTENTION}.wants",
         answering([]),
         lost_logs.test_an_emptied_founder_learns_of_its_votes_from_peers_that_have_pruned_them,
         (1, 1, 1, 1),

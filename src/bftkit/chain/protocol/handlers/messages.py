@@ -233,7 +233,7 @@ def _on_last_vote(node: Parts, peer: bytes, answer: messages.LastVote) -> None:
 
 
 def _on_changes(node: Parts, peer: bytes, reply: messages.Changes) -> None:
-    """Look for a vote of this key in changes of the validators, also if the search for a snapshot needs them."""
+    """Give changes of the validators to both parts that ask for them: the key's inquiry and the snapshot search."""
     request = messages.FetchChanges(reply.first)
     if not node.fetcher.is_asked(peer, request):
         return
@@ -241,6 +241,8 @@ def _on_changes(node: Parts, peer: bytes, reply: messages.Changes) -> None:
         node.abstention.on_changes(certificate for _, certificate in reply.changes)
     if node.download is None:
         node.fetcher.on_reply(peer, request, has_supplied=False)  # unless it shows the loss, another peer is asked
+    else:
+        node.download.on_changes(peer, reply)
 
 
 # --- Blocks, snapshots and transactions -------------------------------------------------------------------------------
@@ -251,6 +253,7 @@ def _on_reply(node: Parts, peer: bytes, reply: messages.Reply) -> None:
         return
     if isinstance(reply, messages.Changes):
         _on_changes(node, peer, reply)
+        return
     was_asked = node.fetcher.is_asked(peer)
     node.catch_up.on_reply(peer, reply, node.state, node.epochs.current)
     if was_asked and isinstance(reply, messages.Blocks):

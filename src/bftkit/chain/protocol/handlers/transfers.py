@@ -1,11 +1,10 @@
 """Fetch what this node lacks, serve what its peers lack, and pass shards and transactions on."""
 
 from bftkit.chain.formats.block import Block
-from bftkit.chain.formats.messages import Fetch, FetchChanges, FetchPiece, FetchSnapshot, Missing, Piece
+from bftkit.chain.formats.messages import Fetch, FetchPiece, FetchSnapshot, Missing, Piece
 from bftkit.chain.protocol.events import Serve
 from bftkit.chain.protocol.handlers.blocks import extend_chain
 from bftkit.chain.protocol.parts import Parts
-from bftkit.chain.protocol.sync.fetching import Want
 from bftkit.chain.protocol.sync.state_sync import Download
 from bftkit.chain.protocol.timers import Timer
 
@@ -17,8 +16,7 @@ def fetch(node: Parts) -> None:
     if epoch is not None:
         wants += epoch.gaps.wants(node.arrivals)
     wants += node.repairs.wants(node.state.validators)
-    if witnesses := node.abstention.witnesses(node.state):
-        wants.append(Want(FetchChanges(node.state.height + 1), node.fetcher.draw(witnesses, node.state.validators)))
+    wants += node.abstention.wants(node.state, node.fetcher)
     node.fetcher.fetch(wants)
 
 

@@ -24,7 +24,7 @@ cost little: it shortens no term, and it makes no block due, or a validator coul
 from collections.abc import Callable, Collection, Iterable
 
 from bftkit.chain.formats.block import Certificate, FinalBlock, vote_bytes
-from bftkit.chain.formats.messages import SeenVote
+from bftkit.chain.formats.messages import FetchChanges, SeenVote
 from bftkit.chain.formats.records import AcceptedRisk, LiveRecords, LostLog
 from bftkit.chain.formats.state import ChainState
 from bftkit.chain.formats.validator_set import ValidatorSet
@@ -35,6 +35,7 @@ from bftkit.chain.protocol.events import Occupant, Write
 from bftkit.chain.protocol.finality.votes import Votes
 from bftkit.chain.protocol.key.inquiry import Inquiry
 from bftkit.chain.protocol.key.seat import Phase, Seat
+from bftkit.chain.protocol.sync.fetching import Fetcher, Want
 from bftkit.core.engine import EngineSpec
 from bftkit.errors import LogLost
 
@@ -193,16 +194,17 @@ class Abstention:
             signature = dict(certificate.votes)[key]
             self.on_own_vote(SeenVote(certificate.height, certificate.result.hash, signature))
 
-    def witnesses(self, state: ChainState) -> list[bytes]:
-        """List the peers to ask for the next change of the validators, whose certificate would show a lost log.
+    def wants(self, state: ChainState, fetcher: Fetcher) -> list[Want]:
+        """Ask the peers that are ahead for the next change of the validators, whose certificate would show a lost log.
 
         A key that is a quorum by itself ends its inquiry if peers only claim to be ahead. They may have pruned those
         blocks, and forgotten its votes. But it must have voted for that change, and pruning keeps the certificate.
         """
         is_open = not (self.inquiry.is_over or self._accepts_risk or self.lost_height == UNKNOWN)
-        if is_open and state.validators.is_quorum([self._settings.key]):
-            return self.inquiry.peers_ahead(state.height)
-        return []
+        if not is_open or not state.validators.is_quorum([self._settings.key]):
+            return []
+        ahead = self.inquiry.peers_ahead(state.height)
+        return [Want(FetchChanges(state.height + 1), fetcher.draw(ahead, state.validators))] if ahead else []
 
     def on_signer(self, occupant: Occupant, signed_height: int) -> None:
         """Compare the log with what the signer knows, and go on with the claim of its seat."""

@@ -86,11 +86,10 @@ class Inquiry:
         if self._own_height != state.height:
             self._own_height = state.height
             self._reached_at = self._clock.now
-        level = self._level_peers(state.height)
-        if not validators.is_quorum([self._own, *level]):
+        if not validators.is_quorum([self._own, *self._level_peers(state.height)]):
             return
         if validators.is_quorum([self._own]):
-            deadline = self._deadline_alone(state, connected, len(level))
+            deadline = self._deadline_alone(state, connected)
             if deadline is not None and is_patient:
                 return
             if deadline is not None and self._clock.now < deadline:
@@ -108,14 +107,14 @@ class Inquiry:
         """List the peers that have reported no block that this node lacks."""
         return [key for key, height in self._heights.items() if height <= own_height]
 
-    def _deadline_alone(self, state: ChainState, connected: Iterable[bytes], level: int) -> int | None:
+    def _deadline_alone(self, state: ChainState, connected: Iterable[bytes]) -> int | None:
         """Return how long a validator that is a quorum by itself waits for its peers, or None if it has heard enough.
 
         It may have been a quorum only at the beginning of the chain, so it believes any peer that claims to be ahead.
         """
-        if level < len(self._heights):
+        if self.peers_ahead(state.height):
             return self._reached_at + max(UNPROVED_MS, self._settings.timeout_ms)
         may_have_peers = len(state.validators.keys) > 1 or self._settings.expects_peers
-        if (may_have_peers and not level) or self.unanswered(connected):
+        if (may_have_peers and not self._heights) or self.unanswered(connected):
             return self._reached_at + max(SILENCE_MS, self._settings.timeout_ms)
         return None

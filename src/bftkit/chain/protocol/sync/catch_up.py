@@ -22,15 +22,12 @@ from bftkit.chain.formats.block import (
 from bftkit.chain.formats.messages import (
     MAX_REQUESTS,
     Blocks,
-    Changes,
     Copy,
     FetchBlocks,
-    FetchChanges,
     FetchCopy,
     FetchPiece,
     Missing,
     Piece,
-    Reply,
 )
 from bftkit.chain.formats.state import ChainState
 from bftkit.chain.protocol.context import Context
@@ -144,7 +141,9 @@ class CatchUp:
             return self._settings.genesis.depth + 1
         return 1
 
-    def on_reply(self, peer: bytes, reply: Reply, state: ChainState, epoch: Epoch | None) -> None:
+    def on_reply(
+        self, peer: bytes, reply: Blocks | Piece | Copy | Missing, state: ChainState, epoch: Epoch | None
+    ) -> None:
         """Verify and keep what a peer has sent, if it was requested."""
         fetcher = self._fetcher
         if isinstance(reply, Blocks):
@@ -153,9 +152,6 @@ class CatchUp:
                 is_valid = bool(self.waiting) or self._keep_blocks(peer, reply.blocks, state)
                 fetcher.on_reply(peer, request, has_supplied=is_valid)
                 fetcher.borrow(self.detached(), epoch.proposals.whole() if epoch else ())
-        elif isinstance(reply, Changes):
-            if self.download is not None and fetcher.is_asked(peer, FetchChanges(reply.first)):
-                self.download.on_changes(peer, reply)
         elif isinstance(reply, Copy):  # its repair has ended
             if fetcher.is_asked(peer, late := FetchCopy(reply.final.block.height)):
                 fetcher.on_reply(peer, late, has_supplied=False)
