@@ -20,8 +20,8 @@ nox.options.sessions = ["lint", "fast"]
 
 ROOT = Path(__file__).parent
 SITE = ROOT / "build" / "docs"
-JOBS = [("tests",), ("lint", "typing", "examples"), ("docs", "package")]
-"""Jobs run in parallel, and the sessions within a job run in sequence, so `examples` reuses the cache of `typing`."""
+JOBS = [("tests",), ("lint", "typing", "docs", "package", "examples")]
+"""Jobs run in parallel, and their sessions in sequence. A third job would starve the programs that run in real time."""
 MUTANT_TEST = "tests/mutants/test_mutants.py::test_a_mutant_is_found_by_a_rule"
 """The test that duplicates the `mutants` session."""
 
