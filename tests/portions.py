@@ -16,7 +16,10 @@ from msgspec.structs import replace
 if TYPE_CHECKING:
     from bftkit.testing.conformance.case import Case
 
-WHOLE_CLUSTERS = ("tests/apps/replicated/", "tests/bench/")
+WHOLE_CLUSTERS = (
+    *("tests/apps/replicated/", "tests/bench/", "tests/chain/embedding/", "tests/chain/test_", "tests/ops/"),
+    *("tests/chain/network/test_budget.py", "tests/chain/network/test_sentries.py"),
+)
 """Where tests run whole clusters, so that each of them uses all that depends on the event loop."""
 
 LOOP_IN_A_NAME = re.compile(r"(?<=[\[-])(?:asyncio(?:\+uvloop)?|trio)(?=[\]-])")

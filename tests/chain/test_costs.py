@@ -83,6 +83,7 @@ def shares(world: ChainWorld, blocks: int) -> list[int]:
 # --- Delays and messages ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick("(1, 1, 1, 1)-*")
 @engines
 @pytest.mark.parametrize("term_ms", [0, ONE_TERM])
 @pytest.mark.parametrize(

@@ -173,7 +173,7 @@ def outcome_of(engine, seed, **keywords):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", one_in(10, range(40)))
+@pytest.mark.parametrize("seed", one_in(15, range(40)))
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff", *FOREIGN])
 def test_random_schedules(engine, seed):
     assert outcome_of(FOREIGN[engine]() if engine in FOREIGN else engine, seed).violations == ()

@@ -89,6 +89,7 @@ UNSAFE = {
 DEADLOCKING = (Flaw.HANDOFF_BY_CERTIFICATE, Flaw.LEAVER_STOPS_SERVING)
 
 
+@pytest.mark.quick("overlap", "replacement", "majority", "four")
 @pytest.mark.full
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_handoff_is_safe_with_a_faulty_engine(scenario):

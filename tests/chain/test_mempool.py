@@ -371,7 +371,7 @@ def test_state_sync_needs_an_application_that_restores():
         alone(Notary(), state_sync=StateSync(1, bytes(32), trust_period_s=1, max_bytes=1))
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.network
 @pytest.mark.processes
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])

@@ -35,11 +35,8 @@ KNOWN = load_mutants()
 QUICK = [
     "pbft: VIEW-CHANGE without P",
     "pbft: signatures are not looked at",
-    "raft: any log will do",
     "raft: entries are acknowledged without a record",
-    "raft: late votes count",
     "raft: old acknowledgements count",
-    "raft: terms are not compared",
     "hotstuff: rounds of a chain may have gaps",
     "hotstuff: a vote after a timeout",
     "hotstuff: one message ends a view",
@@ -291,6 +288,7 @@ def test_a_mutant_that_raises_is_stale_and_hides_no_other(monkeypatch):
     assert "0 times" in first.finding
 
 
+@pytest.mark.slow
 def test_several_are_hunted_in_their_order_and_told_as_they_are_found():
     told = []
     results = run_mutants(QUICK[:3], progress=told.append)

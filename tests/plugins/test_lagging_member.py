@@ -43,6 +43,7 @@ class LaggingGroup(EngineGroup):
         self.run(3_000)
 
 
+@pytest.mark.quick("steady-*", "changing-pbft", "changing-raft")
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 @pytest.mark.parametrize("leaders", ["steady", "changing"])
 def test_the_records_are_bounded_and_the_member_rejoins(engine, leaders):

@@ -108,6 +108,7 @@ async def hosting(directory):
 STEPS = Host.accept, Host.accept_rival, Host.refuse_rival, Host.prepare, Host.cancel_prepare, Host.cancel_accept
 
 
+@pytest.mark.quick("1", "2")
 @pytest.mark.parametrize("length", [1, 2, 3, pytest.param(4, marks=pytest.mark.slow)])
 async def test_no_sequence_of_rounds_and_restarts_loses_the_writes_of_the_decided_block(tmp_path, length):
     async with hosting(tmp_path) as (node, host):
@@ -220,6 +221,7 @@ async def test_a_byzantine_leaders_refused_rival_costs_no_writes(tmp_path, monke
             assert violations(node.application.log) == []
 
 
+@pytest.mark.quick("hotstuff")
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
 async def test_refusals_view_changes_restarts_and_catching_up_keep_the_order(tmp_path, engine):
     async with members(tmp_path, 4, empty_blocks=True) as nodes:

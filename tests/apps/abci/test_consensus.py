@@ -285,6 +285,7 @@ async def prepare_state_sync(old, new):
     new.edit_config("[application]", f"{table}\ntrust_period_s = 3600\nmax_bytes = 9999999\n[application]")
 
 
+@pytest.mark.quick("0.38")
 @VERSIONS
 async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch):
     monkeypatch.setattr("bftkit.chain.protocol.sync.state_sync.RETRY_TIMEOUTS", 4)

@@ -43,6 +43,7 @@ def last_height(node):
     return max((each.height for method in methods for each in node.application.calls(method)), default=0)
 
 
+@pytest.mark.quick("pbft")
 @pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
 async def test_an_unsupported_validator_stops_the_chain_at_its_height_until_the_operators_go_on(
     tmp_path, caplog, engine
@@ -123,6 +124,7 @@ async def test_what_is_unsupported_is_reported_across_a_restart_before_it_is_nee
         assert (finding.severity, finding.text) == ("WARN", warning)
 
 
+@pytest.mark.quick("secp256k1")
 @pytest.mark.parametrize(("added", "count"), [([SECP256K1], 1), (KEYS, 256)], ids=["secp256k1", "too many"])
 async def test_validators_that_do_not_fit_stop_the_chain_when_they_would_vote(tmp_path, caplog, added, count):
     async with members(tmp_path, empty_blocks=True) as [node]:

@@ -45,6 +45,7 @@ def test_a_member_whose_blocks_its_peers_have_pruned_restores_a_snapshot(measure
     assert any("seeking a snapshot" in each for each in logs.values())
 
 
+@pytest.mark.slow
 def test_members_that_have_pruned_start_again_from_their_checkpoints(measure):
     measure(f"{SIGNED} --seconds 1 --fault kill:follower@0 --fault restart:n0+n1+n2@0.9")
 

@@ -50,6 +50,7 @@ def test_a_chain_is_checked_after_a_swap_and_after_all_members_were_killed(measu
     assert found["committed"] > 0
 
 
+@pytest.mark.slow
 def test_signed_transactions_are_counted_once_despite_a_swap_and_a_killed_mempool(capsys, tmp_path):
     options = "--workload signed --callers 20 --validators 2 --workers 1 --depth 4 --seconds 1"
     faults = "--fault=engine:raft@0", "--fault=kill:n0@0.5"

@@ -109,7 +109,7 @@ async def test_a_barrier_without_a_quorum_ends_when_its_validator_stops():
         await chain.stop(0)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])  # it waits for a long tick
 async def test_a_full_node_with_the_default_transport_dials_enough_validators(tmp_path):
     keys = [signing_key(number) for number in range(1, 9)]

@@ -60,6 +60,7 @@ def tell(world: ChainWorld, sender: int, receivers, message) -> None:
         world.nodes[receiver].submit(events.Received(world.keys[sender], CODEC.encode(message)))
 
 
+@pytest.mark.slow
 def test_a_change_of_stake_does_not_cut_a_term_short_or_prolong_it():
     """Otherwise a validator could move stake in every block but its own, and make nearly all blocks."""
     world, moved = idle(powers=(1_000,) * 4, term_ms=1_000), cycle((0, 1))
@@ -461,6 +462,7 @@ def test_a_substitute_with_fast_blocks_does_not_keep_the_timeout_too_short_for_t
     world.expect("the transaction", lambda: is_final(world), within_ms=10_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["pbft", pytest.param("hotstuff", marks=pytest.mark.slow)])
 def test_byzantine_leaders_in_a_row_cannot_make_each_view_longer_than_the_last(engine):
     """The schedule stands for one that a holder of many keys has arranged by moving its stake, after an outage."""

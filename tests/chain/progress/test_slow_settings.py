@@ -33,6 +33,7 @@ def test_an_application_that_always_has_the_longest_block_gets_half_of_the_uplin
     assert world.committed_bytes >= 40 * ceiling(validators, uplink_mbit) / 2
 
 
+@pytest.mark.quick("raft")
 @engines
 def test_blocks_of_the_wanted_length_use_a_slow_uplink_well_and_are_not_late(engine):
     world = LoadedWorld(4, engine, Conditions(uplink_mbit=3))
@@ -47,6 +48,7 @@ def test_payloads_longer_than_a_message_make_progress_on_a_slow_uplink():
     world.expect_blocks(3, within_ms=40_000)
 
 
+@pytest.mark.slow
 def test_a_pipeline_is_not_filled_beyond_what_the_uplink_carries_in_time():
     world = LoadedWorld(4, "pbft", Conditions(uplink_mbit=10), depth=4)
     world.run(12_000)
@@ -55,6 +57,7 @@ def test_a_pipeline_is_not_filled_beyond_what_the_uplink_carries_in_time():
     assert suspicions(world) == before
 
 
+@pytest.mark.slow
 def test_a_validator_with_a_far_slower_uplink_than_the_others_learns_to_keep_its_turns():
     world = LoadedWorld(4, "pbft", Conditions(), max_payload_bytes=MIB // 4, block_interval_ms=400)
     world.network.limit(2, Bandwidth(uplink_mbit=3))
@@ -75,13 +78,13 @@ def test_a_leader_stops_sending_its_block_when_it_is_replaced():
     assert world.network.sent_bytes[0] - sent < 20_000
 
 
+@pytest.mark.quick("disk-raft")
 @engines
 @pytest.mark.parametrize(
     "slow",
     [Conditions(delay_ms=600), Conditions(sync_ms=1_200), Conditions(propose_ms=6_000)],
     ids=["far", "disk", "app"],
 )
-@pytest.mark.quick("app-pbft", "disk-raft", "far-hotstuff")
 def test_the_timeout_follows_a_slow_spell_in_which_a_swap_works_and_a_silent_leader_is_cheap_soon_after(engine, slow):
     world = LoadedWorld(4, engine, Conditions(), length=100, block_interval_ms=200)
     world.expect_blocks(3)
@@ -158,10 +161,12 @@ def test_a_validator_that_every_quorum_needs_gets_the_time_that_its_validate_has
     world.expect("a block", lambda: world.checks.height > 0, within_ms=20_000)
 
 
+@pytest.mark.slow
 def test_an_engine_that_changes_its_leader_with_each_block_makes_progress_on_slow_disks():
     LoadedWorld(4, "simplex", Conditions(sync_ms=1_200), length=100, specs=[simplex_spec()]).expect_blocks(4, 120_000)
 
 
+@pytest.mark.slow
 def test_a_quiet_chain_forgets_a_slow_spell_although_few_leaders_have_had_a_turn_since():
     world = ChainWorld((1,) * 7, profile=Profile(sync_us=(1_200_000, 0)))
     world.set_busy(is_busy=True)

@@ -13,6 +13,7 @@ from tests.chain.test_costs import engines, rate, steady
 from tests.portions import one_in
 
 
+@pytest.mark.quick("pbft-lies-0", "hotstuff-orders late-0", "pbft-keeps pieces-0")
 @pytest.mark.parametrize(
     "case",
     one_in(5, [(engine, name, term) for engine in ("pbft", "hotstuff") for name in STRATEGIES for term in (0, 1_000)]),
@@ -25,6 +26,7 @@ def test_no_strategy_takes_more_than_its_turns_and_the_timeouts(case):
     expect_progress(world, 6)
 
 
+@pytest.mark.quick("Slow-hotstuff")
 @engines
 @pytest.mark.parametrize("strategy", [Slow, Censor])
 def test_a_leader_that_does_not_end_its_term_is_replaced(engine, strategy):
@@ -50,6 +52,7 @@ def test_late_blocks_that_end_their_epochs_prolong_no_term(engine):
     assert sum(result.next_parameters is not None for result in world.checks.results.values()) >= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late_ms", [800, 1_150])
 def test_a_primary_that_delays_each_pre_prepare_leaves_a_fifth_of_the_rate(late_ms):
     world = steady("pbft")
@@ -68,6 +71,7 @@ def test_a_primary_that_delays_each_pre_prepare_leaves_a_fifth_of_the_rate(late_
     assert min(rate(world, 12_000), rate(world, 12_000)) > usual / 5
 
 
+@pytest.mark.quick("hotstuff")
 @engines
 def test_correct_leaders_end_their_terms_without_being_suspected(engine):
     """The terms end at each stage of a block."""

@@ -41,6 +41,7 @@ def send_as(liar, node, message) -> None:
 # --- Leaders that must be replaced -----------------------------------------------------------------------------------
 
 
+@pytest.mark.quick("hotstuff")
 @engines
 def test_a_transaction_replaces_the_silent_leader_of_an_idle_chain(engine):
     world = steady(engine, is_busy=False)
@@ -175,8 +176,8 @@ def test_a_validator_cannot_frame_the_leader_with_suspicions_or_with_work(engine
 # --- The length of the timeout ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @engines
-@pytest.mark.quick("hotstuff")
 def test_the_chain_continues_soon_after_the_applications_have_disagreed_for_minutes(engine):
     """Each leader has offered blocks that are stale by now, and the timeout has grown by a second with each view."""
     world = steady(engine)

@@ -276,6 +276,7 @@ def test_a_healthy_testnet_raises_no_alarm_and_is_not_changed(homes, monkeypatch
     assert (snapshot(network), sorted(network.rglob("*"))) == before
 
 
+@pytest.mark.quick("None")
 @pytest.mark.parametrize("content", [None, b"", b"\xff\x00\x1b[2J", b"listen = 5\napplication = 5\nmonitor = []"])
 def test_no_damaged_file_makes_a_check_crash(homes, capsys, content):
     home = homes[0]

@@ -7,10 +7,10 @@ from tests.plugins.hotstuff.parts import RULES
 from tests.portions import one_in
 
 
+@pytest.mark.quick("jolteon-4")
 @pytest.mark.full
 @pytest.mark.parametrize("members", one_in(3, [4, 5, 6, 7]))
 @pytest.mark.parametrize("rules", RULES)
-@pytest.mark.quick("*-4")
 def test_a_chain_comes_through(members, rules):
     for seed in range(2):
         outcome = run_schedule(seed + members, engine="hotstuff", validators=members, settings=(("rules", rules),))

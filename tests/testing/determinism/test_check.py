@@ -17,6 +17,7 @@ def test_what_is_a_function_of_its_log_passes(machine):
     assert (verdict.ok, verdict.finding, verdict.commands) == (True, None, 300)
 
 
+@pytest.mark.quick("SetOrder-*")
 @pytest.mark.parametrize(
     ("machine", "effect", "cause"),
     [
@@ -33,7 +34,6 @@ def test_what_is_a_function_of_its_log_passes(machine):
         pytest.param(wrong.Global, "result", "restart", marks=pytest.mark.slow),
     ],
 )
-@pytest.mark.quick("Clock-*", "SetOrder-*", "Forgetful-*")
 def test_the_usual_causes_are_found_and_named(machine, effect, cause):
     finding = check_application(machine).finding
     assert finding is not None

@@ -45,6 +45,7 @@ def test_a_crashed_node_comes_back_after_the_time_that_was_drawn():
     ]
 
 
+@pytest.mark.slow
 def test_a_fault_that_lasts_minutes_costs_few_events():
     short, long = (run_schedule(1, profile=Profile(duration_ms=300, outage_ms=ms)) for ms in (0, 300_000))
     assert long.ok and long.virtual_ms > 300_000 and any(kind.startswith("long ") for kind in long.faults_hit)

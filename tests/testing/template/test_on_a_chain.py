@@ -30,6 +30,7 @@ def stop(world: ChainWorld, node: int) -> None:
     world.nodes[node].crash()
 
 
+@pytest.mark.quick("1-term 0-simplex", "1-default term-tendermint", "4-term 0-fixed")
 @engines
 @terms
 @pytest.mark.parametrize("depth", [1, 4])

@@ -118,6 +118,7 @@ def test_the_timer_of_an_overwritten_key_does_not_affect_its_successor():
     assert held.is_held()
 
 
+@pytest.mark.quick("HeldKey")
 @pytest.mark.full
 @each_kind
 @given(steps=st.lists(st.tuples(st.integers(0, 20), st.booleans()), max_size=12))

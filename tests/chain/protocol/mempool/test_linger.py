@@ -67,7 +67,7 @@ def test_a_few_callers_never_wait(callers):
     assert ratio_to_no_wait(lambda: sum(closed_loop(world_of(), callers, 1, 600))) == 1
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("per_second", "term_ms"),
     [(50, 2_000), pytest.param(50, 0, marks=pytest.mark.slow)],

@@ -106,6 +106,7 @@ def reasons_of(world: MempoolWorld) -> Counter[str]:
     return Counter(each.reason for node in world.nodes for each in node.outcomes.values() if each.reason)
 
 
+@pytest.mark.quick("False")
 @pytest.mark.full
 @pytest.mark.parametrize("evicts", [True, False])
 def test_at_three_times_its_capacity_a_chain_refuses_the_surplus_and_commits_the_rest_soon(evicts):
