@@ -38,8 +38,9 @@ from bftkit.errors import (
     TransactionRejected,
 )
 from tests.apps.replicated.client.parts import BOTH, HANG, LOSE, blocking, problem, response, served
-from tests.apps.replicated.http.parts import PATIENCE_S, Market, Paid, TooRich, until
+from tests.apps.replicated.http.parts import PATIENCE_S, Market, Paid, TooRich, site_at, until
 from tests.apps.replicated.http.test_server import trusting, write_certificate
+from tests.apps.replicated.node.parts import KEYS, Group
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 both = pytest.mark.parametrize("connect", BOTH)
@@ -162,6 +163,31 @@ async def test_a_call_that_reaches_no_node_has_not_run(connect):
         assert failure.value.is_final
         with pytest.raises(OutcomeUnknown, match="not open"):
             await client.submit_call(Call("", "a", 1, 0, encode_call(Market.who)))
+
+
+@pytest.mark.slow
+async def test_a_command_that_a_node_refuses_at_its_limit_of_requests_has_not_run(monkeypatch):
+    monkeypatch.setattr(retry, "LONGEST_ATTEMPT_S", PATIENCE_S)
+    group = Group(1, block_interval_ms=3_600_000, app_state={"accounts": {"shop": [KEYS[0].public_key.hex()]}})
+    async with (
+        group.node(0, Market()) as node,
+        site_at(node, max_requests=1) as site,
+        Client(site.url, site.eve) as opened,
+        anyio.create_task_group() as tasks,
+    ):
+        client = opened.within(PATIENCE_S)
+        await node.validator.wait_for_height(1)
+        tasks.start_soon(client.call, Market.deposit, "ann", 1)  # waits for the next block, in the only place
+        await until(lambda: node.validator.status().mempool_transactions)
+        # The timeout ends in the first pause. An attempt that it cut short would rightly leave the outcome unknown.
+        monkeypatch.setattr(retry, "FIRST_PAUSE_S", PATIENCE_S)
+        monkeypatch.setattr(retry, "LONGEST_PAUSE_S", PATIENCE_S)
+        for _ in range(5):
+            with pytest.raises(NotReady, match="requests and WebSockets open") as failure:
+                await client.call(Market.deposit, "bob", 1)
+            assert not failure.value.is_final
+        assert node.validator.status().mempool_transactions == 1
+        tasks.cancel_scope.cancel()
 
 
 async def test_closing_ends_the_calls_in_flight():
