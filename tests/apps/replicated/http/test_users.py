@@ -167,6 +167,13 @@ async def test_a_web_page_cannot_read_a_public_node_by_dns_rebinding():
             assert (await site.get("/status", "", headers={"Host": host})).status_code == 200
 
 
+async def test_a_public_node_without_origins_refuses_a_foreign_host():
+    async with running(public=True, tokens=None) as site:
+        path, port = "/calls/balance?name=eve", site.url.rpartition(":")[2]
+        assert result_of(await site.get(path, "")) == 0
+        assert code_of(await site.get(path, "", headers={"Host": f"other.example:{port}"})) == (421, "misdirected")
+
+
 async def test_a_node_that_every_page_may_read_answers_to_any_host():
     async with running(public=True, origins=["*"]) as site:
         assert (await site.get("/status", "", headers={"Host": "other.example"})).status_code == 200
