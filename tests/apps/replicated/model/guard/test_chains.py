@@ -13,6 +13,7 @@ from bftkit.apps.replicated import ErrorCode, Limits, encode_call
 from tests.apps.replicated.model.guard.classes import act, load, source_of
 from tests.apps.replicated.model.hosted import Hosted
 from tests.apps.replicated.node.blocks import Blocks
+from tests.virtual_nodes import with_virtual_nodes
 
 MISTAKES = st.sampled_from(
     [
@@ -83,6 +84,7 @@ def test_another_process_gets_the_same_results_and_state_from_generated_classes(
 
 class Loans(Replicated):
     stamps: Table[str, datetime]
+    months: int = 0
 
     @command
     def stamp(self) -> None:
@@ -90,10 +92,11 @@ class Loans(Replicated):
 
     @command
     def plan(self, debt: int, instalment: int) -> int:
-        months = 0
+        self.months = 0
         while debt > 0:
-            debt, months = debt - instalment, months + 1
-        return months
+            debt -= instalment
+            self.months += 1
+        return self.months
 
 
 @pytest.mark.anyio
@@ -107,6 +110,15 @@ async def test_a_chain_goes_on_after_a_clock_and_an_endless_loop():
             await calls.call(Loans.plan, 100, 0)
         assert raised.value.code == ErrorCode.TOO_MANY_STEPS
         assert await calls.call(Loans.plan, 100, 10) == 10
+
+
+@pytest.mark.slow
+@with_virtual_nodes
+async def test_the_default_limit_ends_an_endless_loop():
+    async with Cluster.in_memory(1, Loans) as cluster:
+        with pytest.raises(Rejected, match=r"\b2,500,000 loop iterations.*in Loans\.plan"):
+            await cluster.call(Loans.plan, 100, 0)
+        assert await cluster.call(Loans.plan, 100, 10) == 10
 
 
 def test_a_block_runs_one_endless_call_of_a_caller():
