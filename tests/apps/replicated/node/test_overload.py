@@ -1,5 +1,6 @@
 """A node under overload goes on answering at the chain's capacity, and refuses the rest before it sends it."""
 
+import time
 from collections import Counter, deque
 from random import Random
 from types import SimpleNamespace
@@ -8,12 +9,14 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from bftkit import NotAccepted, OutcomeUnknown, Overloaded
+from bftkit import NotAccepted, NotReady, OutcomeUnknown, Overloaded
 from bftkit.apps.backlog import IDLE_S, Backlog
-from bftkit.apps.replicated import Call
+from bftkit.apps.replicated import Call, Limits
+from bftkit.apps.replicated.batteries import Counter as Tally
 from bftkit.apps.replicated.node.sender import Chain, Sender
 from bftkit.apps.replicated.node.transaction import Transaction, decode, sign
 from tests.apps.replicated.node.parts import KEYS, Group
+from tests.virtual_nodes import with_virtual_nodes
 
 BLOCK_S, BLOCK_CALLS = 0.2, 10
 CAPACITY = BLOCK_CALLS / BLOCK_S
@@ -111,6 +114,42 @@ def test_that_holds_for_slow_blocks_too(block_s):
     chain.offer(3 * BLOCK_CALLS / block_s, seconds=60, timeout=10)
     results = sum(each.kind is bytes and 24 < each.ended <= 60 for each in chain.outcomes)
     assert results >= 0.75 * 36 * BLOCK_CALLS / block_s
+
+
+@pytest.mark.slow
+@with_virtual_nodes
+async def test_a_whole_node_answers_at_its_capacity_while_it_gets_three_times_as_many_calls():
+    capacity, outcomes = 100, Counter()
+
+    async def add():
+        try:
+            await node.within(5).call(Tally.add, 1)
+            outcomes["result"] += 1
+        except NotReady:
+            outcomes["refused"] += 1
+        except OutcomeUnknown:
+            outcomes["unknown"] += 1
+
+    async def offer(seconds):
+        began = anyio.current_time()
+        for number in range(3 * capacity * seconds):
+            await anyio.sleep_until(began + number / (3 * capacity))
+            callers.start_soon(add)
+
+    group = Group(1, block_interval_ms=200, app_state={"accounts": {"shop": [KEYS[0].public_key.hex()]}})
+    async with (
+        group.node(0, Tally(), limits=Limits(max_calls_per_block=20), clock=time.time) as node,
+        anyio.create_task_group() as callers,
+    ):
+        await node.call(Tally.add, 1)
+        await offer(seconds=10)
+        before = await node.stale.call(Tally.value)
+        outcomes.clear()
+        await offer(seconds=6)
+        executed = await node.stale.call(Tally.value) - before
+        callers.cancel_scope.cancel()
+    assert outcomes["result"] >= 0.9 * executed >= 0.8 * capacity * 6
+    assert outcomes["refused"] >= 0.9 * 2 * capacity * 6
 
 
 @pytest.mark.parametrize(("latency_s", "timeout"), [(0.45, 2), (2.5, 10)])
