@@ -12,11 +12,21 @@ import pytest
 from anyio.to_thread import run_sync
 
 from bftkit import ConfigurationError, StorageError
-from bftkit.chain import Validator, ValidatorConfig, create_signer, read_private_key, run_signer, write_private_key
+from bftkit.chain import (
+    Validator,
+    ValidatorConfig,
+    create_signer,
+    read_private_key,
+    run_signer,
+    sign_labelled,
+    verify_labelled,
+    write_private_key,
+)
 from bftkit.chain.formats.block import vote_bytes
 from bftkit.chain.keys import link
 from bftkit.chain.keys.signer import server
 from bftkit.errors import KeyUnavailable, StorageLocked
+from bftkit.ops import Home
 from bftkit.signatures import verify
 from tests.chain.inside import before_each_signer_handshake, trust_any_server
 from tests.chain.test_operation import add, until
@@ -87,6 +97,17 @@ async def test_a_moved_key_keeps_its_last_vote_and_a_lost_record_needs_the_node(
     shutil.rmtree(tmp_path / "data")
     with pytest.raises(StorageError, match="lost the record"):
         create_signer(signer, tcp, node=node)
+
+
+async def test_a_home_whose_key_has_moved_to_a_signer_signs_the_handshake_of_its_own_transport(tmp_path, tcp):
+    label, challenge = "my node's handshake", bytes(range(64))
+    create_signer(tmp_path / "signer", tcp, node=stopped_node(tmp_path))
+    key = Home(tmp_path).key()
+    async with run_signer(tmp_path / "signer"):
+        signature = await run_sync(sign_labelled, key, label, challenge)
+        with pytest.raises(KeyUnavailable, match="sign_labelled"):
+            await run_sync(key.sign, challenge)
+    assert verify_labelled(KEY.public_key, label, challenge, signature)
 
 
 async def test_a_second_import_never_lowers_the_record(tmp_path, tcp):
