@@ -8,13 +8,16 @@ from contextlib import AsyncExitStack, ExitStack
 import anyio
 import pytest
 
+from bftkit.chain import Genesis, MemoryStorage, Validator, ValidatorConfig
 from bftkit.chain.network import sockets
 from bftkit.chain.network.address_book import MAX_ADDRESS_LENGTH
 from bftkit.chain.network.handshake import KNOCK_BYTES, ward_label
 from bftkit.errors import ConfigurationError
 from tests.chain.inside import teach
-from tests.chain.network.peers import PUBLIC, Node, at, identity, is_mesh, until
+from tests.chain.network.peers import KEYS, PUBLIC, Node, at, identity, is_mesh, until
 from tests.chain.network.test_tls import hurry
+from tests.chain.test_validator import Notary
+from tests.ports import choose_ports
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 needs_ipv6 = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
@@ -37,6 +40,11 @@ def names(monkeypatch):
     return table
 
 
+class Ticking(Notary):
+    def propose(self, context):
+        return b"%d" % context.height
+
+
 def free_port():
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return probe.getsockname()[1]
@@ -52,6 +60,22 @@ async def test_peers_resolve_a_name_that_its_own_machine_maps_to_loopback(names)
             nodes.append(await stack.enter_async_context(node))
         await until(lambda: is_mesh(nodes))
         assert nodes[1].addresses()[PUBLIC[2]] == nodes[2].address
+
+
+@pytest.mark.slow
+async def test_validators_that_advertise_such_names_and_share_one_seed_make_blocks(names):
+    genesis = Genesis("names", dict.fromkeys(PUBLIC[:4], 1))
+    ports, validators = choose_ports(4), []
+    async with AsyncExitStack() as stack:
+        for index, port in enumerate(ports):
+            machine.set(name := f"node{index}.example")
+            names[name] = ["127.0.0.1"]
+            addresses = {"listen": f"127.0.0.1:{port}", "advertise": f"{name}:{port}"}
+            config = ValidatorConfig(
+                genesis, MemoryStorage(), seeds=[f"node0.example:{ports[0]}"], workers=0, **addresses
+            )
+            validators.append(await stack.enter_async_context(Validator(config, KEYS[index], Ticking())))
+        await until(lambda: all(each.status().height >= 3 for each in validators))
 
 
 async def test_a_name_that_moves_is_found_again_and_each_of_its_addresses_is_tried(names):
