@@ -1,6 +1,7 @@
 """Byzantine validators cannot lengthen a turn, and hold at most half of the time."""
 
 from collections import Counter
+from math import ceil
 
 import pytest
 
@@ -30,6 +31,43 @@ class LastMoment(Censor):
     def delay_ms(self, machine, peer, message):
         is_first = isinstance(message, EngineMessage) and self.is_leading and not machine.ordering.requests()
         return self.held_ms * is_first
+
+
+class JustTooLate(Censor):
+    """Stretches its term with empty blocks, and has the last one ordered just after the timeout, to raise that."""
+
+    serial = height = -1
+    began_at = release_at = 0
+    is_last = False
+
+    def before_turn(self, machine):
+        super().before_turn(machine)
+        now, observer = machine.context.clock.now, self.node.observer.machine.watchdog
+        if self.serial != machine.state.handoff.serial:
+            self.serial = machine.state.handoff.serial
+            self.began_at = now
+        if self.height != machine.state.height:
+            self.height = machine.state.height
+            left_ms = self.began_at + TERM_MS + self.overtime_ms(observer) - 6 * LINK_MS - now
+            self.is_last = left_ms < 6 * LINK_MS
+            blocks = max(1, ceil(left_ms / (0.85 * observer.timeout_ms)))
+            self.release_at = now + (observer.allowance_ms() - 30 if self.is_last else left_ms // blocks - 3 * LINK_MS)
+        self.is_leading = machine.ordering is not None and machine.ordering.is_leading
+        machine.watchdog.is_term_over = lambda: self.is_last and self.is_leading
+
+    def overtime_ms(self, observer) -> int:
+        return 0
+
+    def delay_ms(self, machine, peer, message):
+        is_held = isinstance(message, EngineMessage) and self.is_leading
+        return max(0, self.release_at - machine.context.clock.now) * is_held
+
+
+class JustTooLateAfterTheGrace(JustTooLate):
+    """Also uses the time after its term in which the others accept a block that does not end the term."""
+
+    def overtime_ms(self, observer) -> int:
+        return observer.timeout_ms
 
 
 class Trickles(Censor):
@@ -122,8 +160,12 @@ def test_neighbours_cost_less_than_a_term_and_two_timeouts_each_and_half_of_the_
     assert sum(byzantine) <= sum(took_ms for _, took_ms in times) / 2
 
 
-def test_four_neighbours_among_thirteen_inherit_nothing():
-    world = attacked("pbft", LastMoment, 13, 4)
+@pytest.mark.parametrize(
+    "strategy",
+    [LastMoment, *(pytest.param(each, marks=pytest.mark.slow) for each in (JustTooLate, JustTooLateAfterTheGrace))],
+)
+def test_four_neighbours_among_thirteen_inherit_nothing(strategy):
+    world = attacked("pbft", strategy, 13, 4)
     world.submit(b"payment", *range(13))
     blocks = world.checks.blocks.values()
     world.expect("the payment", lambda: any(block.payload == b"payment" for block in blocks), within_ms=4 * 3_300)
