@@ -92,10 +92,10 @@ def test_in_a_large_set_a_lost_vote_of_the_engine_costs_no_timeout():
     assert lost and not suspicions(world)
 
 
-def with_light_keys(light_keys: str) -> ChainWorld:
-    """Return an idle chain with four heavy validators, a light one, and 40 light keys that do nothing useful."""
-    world = ChainWorld((1_000_000,) * 4 + (1,) * 41, "pbft", EXACT)
-    running, light = world.nodes[:5], world.keys[5:]
+def with_light_keys(light_keys: str, useless: int = 40, correct: int = 1) -> ChainWorld:
+    """Return an idle chain with four heavy validators, and light keys that are correct or do nothing useful."""
+    world = ChainWorld((1_000_000,) * 4 + (1,) * (correct + useless), "pbft", EXACT)
+    running, light = world.nodes[: 4 + correct], world.keys[4 + correct :]
     for node in running:
         node.start()
     world.run(600)
@@ -114,9 +114,12 @@ def with_light_keys(light_keys: str) -> ChainWorld:
     return world
 
 
-@pytest.mark.parametrize("light_keys", ["offline", "silent", "hostile"])
-def test_light_keys_do_not_delay_a_block_whose_collector_tells_only_one_validator(light_keys):
-    world = with_light_keys(light_keys)
+@pytest.mark.parametrize(
+    ("light_keys", "useless", "correct"),
+    [("offline", 196, 0), ("silent", 40, 1), ("hostile", 40, 1), ("offline", 40, 1)],
+)
+def test_light_keys_do_not_delay_a_block_whose_collector_tells_only_one_validator(light_keys, useless, correct):
+    world = with_light_keys(light_keys, useless, correct)
     world.corrupt(0)
     world.drops = lambda sender, receiver, message: (
         sender == 0 and receiver != 1 and isinstance(message, Certified | Vote | Blocks | Status)
