@@ -32,7 +32,10 @@ def gossip_per_byte(world: MempoolWorld, instances, bytes_per_s=320_000, seconds
 @pytest.mark.parametrize("delay_ms", [25, 50])
 def test_a_validator_receives_a_transaction_about_once(engine, delay_ms):
     """Six validators get it in the block, and one before. To send it to all would take another six copies."""
-    assert gossip_per_byte(MempoolWorld(7, engine, Conditions(inf, delay_ms)), range(7)) < 1.6
+    world = MempoolWorld(7, engine, Conditions(inf, delay_ms))
+    gossip = gossip_per_byte(world, range(7))
+    assert gossip < 1.6
+    assert gossip + world.received[MessageKind.PROPOSALS] / world.committed_bytes <= 1.3 * 7
 
 
 @pytest.mark.full
