@@ -10,6 +10,7 @@ import pytest
 import trio
 from anyio.lowlevel import checkpoint
 
+from bftkit import Node, Validator
 from bftkit.chain.runtime import cpu_meter
 from bftkit.chain.runtime.worker_thread import WorkerThread
 from tests.virtual_time import in_virtual_time
@@ -42,6 +43,8 @@ def with_virtual_nodes(test: Callable[..., Awaitable[None]]) -> Callable[..., No
 def _follow_the_event_loop(patch: pytest.MonkeyPatch) -> None:
     now = trio.lowlevel.current_clock().current_time
     _replace_clock(patch, "time", lambda: START_S + now())
+    for node in (Validator, Node):
+        patch.setitem(node.__init__.__kwdefaults__, "clock", time.time)  # the default was bound at the import
     _replace_clock(patch, "monotonic", now)
     _replace_clock(patch, "monotonic_ns", lambda: round(now() * 1e9))
     patch.setattr(cpu_meter, "thread_time", lambda: 0.0)  # or real work would be charged to budgets of virtual time

@@ -1,6 +1,5 @@
 """Links that are full stop no chain. They are reported as full, and not as broken."""
 
-import time
 from collections import Counter
 from contextlib import AsyncExitStack, closing
 from random import Random
@@ -72,7 +71,7 @@ async def test_a_saturated_link_is_reported_once_and_no_validator_looks_silent(c
         for key in keys:
             transport = Uplink(stack.enter_context(closing(network.connect(key.public_key))))
             config = ValidatorConfig(genesis, MemoryStorage(), workers=0)
-            node = Validator(config, key, FullBlocks(), transport=transport, clock=time.time)
+            node = Validator(config, key, FullBlocks(), transport=transport)
             nodes.append(await stack.enter_async_context(node))
         await anyio.sleep(3)
         for codes, looks in (early, 10), (seen, 2 * (seconds - 8)):
@@ -96,7 +95,7 @@ async def test_a_block_that_occupies_each_link_for_seconds_becomes_final_within_
         for key in keys:
             config = ValidatorConfig(genesis, MemoryStorage(), leader_timeout_ms=30_000, workers=0)
             transport = SlowLinks(stack.enter_context(closing(network.connect(key.public_key))))
-            node = Validator(config, key, SmallThenFullBlocks(), transport=transport, clock=time.time)
+            node = Validator(config, key, SmallThenFullBlocks(), transport=transport)
             nodes.append(await stack.enter_async_context(node))
         began = anyio.current_time()
         for node in nodes:

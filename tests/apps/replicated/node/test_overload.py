@@ -1,6 +1,5 @@
 """A node under overload goes on answering at the chain's capacity, and refuses the rest before it sends it."""
 
-import time
 from collections import Counter, deque
 from random import Random
 from types import SimpleNamespace
@@ -138,7 +137,7 @@ async def test_a_whole_node_answers_at_its_capacity_while_it_gets_three_times_as
 
     group = Group(1, block_interval_ms=200, app_state={"accounts": {"shop": [KEYS[0].public_key.hex()]}})
     async with (
-        group.node(0, Tally(), limits=Limits(max_calls_per_block=20), clock=time.time) as node,
+        group.node(0, Tally(), limits=Limits(max_calls_per_block=20)) as node,
         anyio.create_task_group() as callers,
     ):
         await node.call(Tally.add, 1)
