@@ -22,7 +22,7 @@ ROLES = {
     "a silent leader is suspected": "never proposes",
     "one leader does not lengthen the timeout": "never proposes",
     "a void decision is no progress": "orders void references",
-    "all validators watch the term": "is slow",
+    "all validators watch the term": "censors",
     "a vote that waits goes to all": "keeps certificates",
     "one voucher is too few": "lies",
     "a view that no quorum has reached is not timed": "frames in private",
