@@ -14,8 +14,10 @@ import pytest
 
 from bftkit.cli.main import FINE, USAGE, run
 from bftkit.core.quorum import FaultModel
-from bftkit.testing import run_schedule
 from bftkit.testing.conformance import examine_engine
+from bftkit.testing.faults.profile import profile_of
+from bftkit.testing.faults.random_choices import Choices
+from bftkit.testing.simulator.schedule import ChainSchedule
 from bftkit.testing.template import LONGEST_NAME, write_engine_package
 from tests.docs.pages import ROOT, Page
 
@@ -115,9 +117,12 @@ def test_an_engine_that_signs_cannot_keep_the_defaults(spec, changes, missing):
 @pytest.mark.parametrize("profile", ["crash", "disk", "network"])
 def test_simulated_faults_reveal_only_that_the_leader_is_fixed(spec, profile):
     for seed in range(4):
-        outcome = run_schedule(seed, engine=spec, validators=3, profile=profile)
-        others = [each for each in outcome.violations if "a correct leader has lost its term" not in each]
-        assert not others, seed
+        schedule = ChainSchedule(Choices(seed), profile_of(profile, seed), spec, 3)
+        violations = schedule.finish().violations
+        world = schedule.world
+        leader = world.nodes[world.keys.index(world.checks.state.validators.keys[0])]
+        expected = "a proposal for height" if leader.is_retired else "a correct leader has lost its term"
+        assert all(expected in each for each in violations), (seed, violations)
 
 
 @pytest.mark.slow
