@@ -36,7 +36,14 @@ NOT_FAST = tuple(
 )
 """Tests of tools, documents and conventions, and those that simulate long runs. The fast session imports none."""
 
-LONG_SIMULATIONS = ("tests/testing/", "tests/chain/progress/", "tests/chain/protocol/extensions/")
+LONG_SIMULATIONS = tuple(
+    f"tests/{place}"
+    for place in (
+        *("testing/", "chain/progress/", "chain/protocol/extensions/", "chain/protocol/health/test_health.py"),
+        *("chain/protocol/mempool/test_selector.py", "chain/protocol/sync/test_state_sync.py"),
+        *("chain/test_costs.py", "chain/test_faults.py", "chain/test_key_failures.py"),
+    )
+)
 """Where most cases simulate a long run. Unless a test has the mark `quick`, every second of its cases is slow."""
 
 SAMPLE = 20
@@ -109,13 +116,14 @@ def one_seed(cases: Iterable[Case]) -> list[Any]:
     """Return conformance cases as parameters of a test, most of them marked as slow.
 
     Seed 1, with equal powers, runs always. So does seed 2, with unequal powers, in the smallest group that tolerates a
-    fault. A deep search takes many seconds, so it is slow, and a brief copy runs in its place.
+    fault, unless it needs further processes. A deep search takes many seconds, so it is slow, and a brief copy runs in
+    its place.
     """
     parameters = []
     for case in cases:
         is_typical = case.members == case.spec.members_needed(1)
         is_deep = is_typical and case.property.deep_steps > 0
-        runs_always = case.seed == 1 or (case.seed == 2 and is_typical)
+        runs_always = case.seed == 1 or (case.seed == 2 and is_typical and case.property.name != "hash-seeds")
         if runs_always and is_deep:
             parameters.append(pytest.param(briefly(case), id=f"brief-{case}"))
         parameters.append(case if runs_always and not is_deep else pytest.param(case, marks=pytest.mark.slow))

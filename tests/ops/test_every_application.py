@@ -81,7 +81,7 @@ def has_finding(directory, check):
     return any(each["check"] == check and each["severity"] in ("WARN", "FAIL") for each in results)
 
 
-@pytest.mark.quick("Bank", "Abci")
+@pytest.mark.quick("Bank")
 @pytest.mark.parametrize("kind", [OwnNode, Abci, Bank])
 def test_an_application_is_operated_with_the_common_commands(networks, tmp_path, kind):
     application = kind()

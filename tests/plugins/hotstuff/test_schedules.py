@@ -7,8 +7,7 @@ from tests.plugins.hotstuff.parts import RULES
 from tests.portions import one_in
 
 
-@pytest.mark.quick("jolteon-4")
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("members", one_in(3, [4, 5, 6, 7]))
 @pytest.mark.parametrize("rules", RULES)
 def test_a_chain_comes_through(members, rules):

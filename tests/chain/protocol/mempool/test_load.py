@@ -153,6 +153,7 @@ def test_transactions_that_the_leaders_omit_do_not_close_the_entrance():
     assert not reasons_of(world)
 
 
+@pytest.mark.quick("mixed")
 @pytest.mark.full
 @pytest.mark.parametrize("fee", [lambda number: number, lambda number: number * 7_919 % 1_000], ids=["rising", "mixed"])
 def test_an_overload_with_different_priorities_does_not_fill_the_pool(fee):
