@@ -115,6 +115,8 @@ def test_a_chain_of_own_node_software_is_restarted_in_its_paused_pod(tmp_path):
     with closing(Kubelet(tmp_path / "pods", deployed(tmp_path, FACTORY), env=variables)) as pods:
         start_first(pods)
         height = eventually(lambda: fetch_status(pods.home("n0")).height)
+        bftkit("config", "set", tmp_path / "net", 'engine=""')
+        bftkit("config", "deploy", tmp_path / "out", tmp_path / "net")
         pods.upgrade(nodes={"n0": {"paused": True}})
         pods.stop("n0")
         pods.start("n0", "node")
