@@ -164,7 +164,9 @@ def test_a_node_votes_through_a_signer_of_another_user(systemd):
     systemd(f"stop {SIGNER}")
     (directory / "votes").unlink()
     systemd(f"start {SIGNER}")
-    eventually(lambda: systemd.log(SIGNER).count("lost the record") >= 2)  # it refuses the restart too
+    systemd.wait(SIGNER, "failed")  # a restart would not help
+    assert systemd.show(SIGNER, "ExecMainStatus") == "4"
+    assert systemd.log(SIGNER).count("lost the record") == 1
 
 
 def test_an_abci_node_continues_after_its_application_was_killed(systemd):
