@@ -463,7 +463,7 @@ def test_a_substitute_with_fast_blocks_does_not_keep_the_timeout_too_short_for_t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["pbft", pytest.param("hotstuff", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("engine", ["pbft", "hotstuff"])
 def test_byzantine_leaders_in_a_row_cannot_make_each_view_longer_than_the_last(engine):
     """The schedule stands for one that a holder of many keys has arranged by moving its stake, after an outage."""
     world, views, leaders = idle(engine, (1,) * 7, term_ms=0), 20, Handoff.leaders

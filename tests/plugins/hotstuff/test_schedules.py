@@ -4,11 +4,10 @@ import pytest
 
 from bftkit.testing import run_schedule
 from tests.plugins.hotstuff.parts import RULES
-from tests.portions import one_in
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("members", one_in(3, [4, 5, 6, 7]))
+@pytest.mark.parametrize("members", [4, 5, 6, 7])
 @pytest.mark.parametrize("rules", RULES)
 def test_a_chain_comes_through(members, rules):
     for seed in range(2):
