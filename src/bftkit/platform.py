@@ -20,6 +20,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 lazy import ctypes
+lazy import subprocess
 lazy import tempfile
 
 lazy import psutil
@@ -330,6 +331,16 @@ def _is_alive(process: psutil.Process) -> bool:
         # The main thread becomes a zombie before the last thread has closed the process's files.
         return process.is_running() and (process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1)
     return False
+
+
+def start_group_guard() -> subprocess.Popen[bytes]:
+    """Start the leader of a new process group, which kills the group when its standard input closes (POSIX only).
+
+    That happens at the end of its `with` block, or when this process ends in any way. So a child with
+    `process_group=guard.pid` cannot be left behind, even if `KeyboardInterrupt` is raised while it starts.
+    """
+    script = "trap '' HUP INT TERM; read line; kill -s KILL 0"
+    return subprocess.Popen(("/bin/sh", "-c", script), stdin=subprocess.PIPE, process_group=0)
 
 
 def has_open(pid: int, path: Path) -> bool:

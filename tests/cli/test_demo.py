@@ -104,6 +104,18 @@ class TestWithProcesses:
         eventually(lambda: not any(map(is_alive, children)))
         assert not [*tmp_path.iterdir()]
 
+    def test_a_signal_during_the_start_of_a_command_does_not_leave_it_behind(self, monkeypatch):
+        commands = []
+
+        def interrupted(_, *, capture_output, check, **options):
+            commands.append(subprocess.Popen(["sleep", "1000"], **options))
+            raise KeyboardInterrupt
+
+        monkeypatch.setattr(subprocess, "run", interrupted)
+        with pytest.raises(KeyboardInterrupt), script.prepared_demo("pbft", "hotstuff", lambda *_: None):
+            pass
+        assert [each.wait() for each in commands] == [-signal.SIGKILL]
+
 
 def is_alive(process):
     try:

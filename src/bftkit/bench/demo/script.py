@@ -29,6 +29,7 @@ from bftkit.chain import StatusDocument
 from bftkit.errors import BftkitError, ConfigurationError, NotReady, OutcomeUnknown
 from bftkit.extras import missing_extra
 from bftkit.ops import Home, LocalNetwork, fetch_status, homes_at
+from bftkit.platform import start_group_guard
 
 VALIDATORS = 4
 STEP_CALLS = 60
@@ -84,6 +85,7 @@ class Demo:
         self._directory, self._engine, self._log, self._began = directory, engine, log, time.monotonic()
         self.path: Path = directory / "net"
         """The directory of the homes."""
+        self._guard = stack.enter_context(start_group_guard())
         (directory / "app.py").write_text(_PROGRAM, encoding="utf-8")
         unshown = f"--base-port={reserve_ports(4 * VALIDATORS, stack)[0]} --block-interval-ms={BLOCK_INTERVAL_MS}"
         self._command(f"testnet new net --class app:Tally --engine {engine}", f"{unshown} --chain-id=demo")
@@ -215,7 +217,7 @@ class Demo:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             encoding="utf-8",
-            start_new_session=True,  # Ctrl-C reaches only the demo, which then kills the command
+            process_group=self._guard.pid,  # Ctrl-C reaches only the demo, and the command ends with it
             check=False,
         )
         if ended.returncode not in codes:

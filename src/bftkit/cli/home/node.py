@@ -33,7 +33,7 @@ from bftkit.errors import (
     UnsupportedFormat,
 )
 from bftkit.log_lines import log_to_stderr
-from bftkit.platform import raise_open_file_limit
+from bftkit.platform import raise_open_file_limit, start_group_guard
 from bftkit.spool import FLUSH_S
 from bftkit.streams import unblock_streams
 lazy from bftkit.cli.applications import kind_of
@@ -61,7 +61,6 @@ PARENT_CHECK_S = 5.0
 STARTING_ALLOCATIONS = 1_000_000
 """Number of new objects after which a node that is starting collects garbage, of which its imports leave little."""
 
-_GUARD = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
 _EXIT_CODES: tuple[tuple[type[Exception] | tuple[type[Exception], ...], int], ...] = (
     (KeyUnavailable, CHECK_FAILED),  # an HSM or a signer may return
     ((ConfigurationError, EngineError, UnsupportedFormat), USAGE),
@@ -221,9 +220,9 @@ def beside(home: Home, command: list[str] | None) -> Iterator[None]:
     if command is None:
         yield
         return
-    # Ctrl-C must not end the application within a block, so it has a process group of its own. The guard leads that
-    # group, and kills it when this process ends in any way, or the application would keep its port.
-    with subprocess.Popen(_GUARD, stdin=subprocess.PIPE, process_group=0) as guard:
+    # Ctrl-C must not end the application within a block, so it has a process group of its own. Without the guard,
+    # it would keep its port if this process is killed.
+    with start_group_guard() as guard:
         try:
             process = subprocess.Popen(
                 command,
