@@ -115,15 +115,12 @@ def briefly(case: Case) -> Case:
 def one_seed(cases: Iterable[Case]) -> list[Any]:
     """Return conformance cases as parameters of a test, most of them marked as slow.
 
-    Seed 1, with equal powers, runs always. So does seed 2, with unequal powers, in the smallest group that tolerates a
-    fault, unless it needs further processes. A deep search takes many seconds, so it is slow, and a brief copy runs in
-    its place.
+    Seed 1 runs always. A deep search takes many seconds, so it is slow, and a brief copy runs in its place.
     """
     parameters = []
     for case in cases:
-        is_typical = case.members == case.spec.members_needed(1)
-        is_deep = is_typical and case.property.deep_steps > 0
-        runs_always = case.seed == 1 or (case.seed == 2 and is_typical and case.property.name != "hash-seeds")
+        is_deep = case.members == case.spec.members_needed(1) and case.property.deep_steps > 0
+        runs_always = case.seed == 1
         if runs_always and is_deep:
             parameters.append(pytest.param(briefly(case), id=f"brief-{case}"))
         parameters.append(case if runs_always and not is_deep else pytest.param(case, marks=pytest.mark.slow))

@@ -53,6 +53,7 @@ def test_a_call_takes_the_message_delays_of_its_engine(engine, validators):
     assert found.latency_ms.max == pytest.approx(50 * DELAYS[engine], rel=0.05)
 
 
+@pytest.mark.slow
 def test_the_processor_limits_throughput():
     found = simulate_run(replace(FULL, envelope=1), Hardware(replace(FREE, call=200)))
     assert 0.75 < found.throughput_tx_s * 200e-6 <= 1  # members are idle while a decision is under way
@@ -160,7 +161,7 @@ def test_no_block_exceeds_the_block_size(engine):
     assert 14_000 < max(sizes) <= 28_000
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_forty_thousand_payloads_a_second_cross_five_regions():
     plan = replace(FULL, engine="pbft", validators=4, network=FIVE_REGIONS, outstanding=None, envelope=1_000)
     found = simulate_run(
@@ -191,6 +192,7 @@ def test_the_limits_apply():
     assert slow.payloads_per_block == pytest.approx(3, abs=0.5)
 
 
+@pytest.mark.slow
 def test_blocks_overlap_up_to_the_depth():
     plan = replace(FULL, engine="pbft", validators=4, outstanding=1_600, block_size=12_800, seconds=0.3)
     alone, overlapping = (simulate_run(replace(plan, depth=depth)) for depth in (1, 4))
@@ -207,6 +209,7 @@ def test_the_term_decides_how_many_validators_propose(term_ms):
     assert len({block.header.proposer for block in [*chain.world.checks.blocks.values()][-8:]}) == (1 if term_ms else 4)
 
 
+@pytest.mark.slow
 def test_a_long_queue_does_not_make_a_steady_throughput_doubtful(capsys):
     options = "block-sizes --engine pbft --depth 1 --block-size 12800 --outstanding 3200 --seconds 1 --jobs 1 --json"
     assert run(["bench", "simulate", *options.split()]) == FINE
@@ -216,6 +219,7 @@ def test_a_long_queue_does_not_make_a_steady_throughput_doubtful(capsys):
     assert abs(1 - 2500 / found["throughput_tx_s"]) <= found["throughput_error"] < 0.1  # a block in four delays
 
 
+@pytest.mark.slow
 def test_every_output_has_the_version_and_the_caveats(capsys):
     options = "--engine raft --link-ms 50 --outstanding 1600 --seconds 1 --jobs 1"
     files = "--save a.json --csv a.csv --html a.html --plots ."
@@ -248,6 +252,7 @@ def test_the_leader_is_placed_in_its_region(engine):
         assert found.topology.region_of(int(found.events[0].target[1:])) == region
 
 
+@pytest.mark.slow
 def test_a_distant_leader_raises_the_latency():
     plan = replace(LIGHT, engine="raft", validators=5, network=FIVE_REGIONS, outstanding=1, rate=None, seconds=6.0)
     near, far = (simulate_run(replace(plan, leader_region=each)).latency_ms.p50 for each in ("virginia", "tokyo"))
@@ -320,6 +325,7 @@ def test_what_cannot_be_simulated_is_explained(capsys, options, code, words):
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_report_and_its_figures_count_payloads(capsys, tmp_path):
     assert run([*PRICED, "--engine", "raft", "--repeat", "2", "--plots", str(tmp_path)]) == FINE
     shown = " ".join(capsys.readouterr().out.split())

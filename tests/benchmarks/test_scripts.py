@@ -77,6 +77,7 @@ def test_storage(capsys):
     assert [each["load"] for each in json.loads(capsys.readouterr().out)["loads"]] == ["quiet", "busy"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.network
 def test_many_readers_of_a_full_node_get_each_event():

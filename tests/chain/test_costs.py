@@ -130,9 +130,8 @@ def test_hotstuff_sends_at_most_1_000_messages_for_a_block_of_100_validators():
     assert messages_per_block("hotstuff", 100, 20) <= 1_000
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["raft", "hotstuff"])
-@pytest.mark.quick("hotstuff")
 def test_messages_grow_linearly_in_large_sets(engine):
     assert messages_per_block(engine, 40, 32) / 39 <= 1.1 * messages_per_block(engine, 20, 32) / 19
 
@@ -157,10 +156,9 @@ def never_ends_its_term(world: ChainWorld, instance: int) -> None:
     watchdog.is_grace_over = lambda state: False
 
 
+@pytest.mark.slow
 @engines
-@pytest.mark.full
 @pytest.mark.parametrize("pause_ms", [700, 1_100])
-@pytest.mark.quick("700-pbft")
 def test_a_slow_leader_leaves_half_of_the_rate(engine, pause_ms):
     world = steady(engine, delay_ms=25)
     usual = rate(world, 8_000)
@@ -227,9 +225,8 @@ def test_blocks_go_by_power_on_a_quiet_chain_too():
     assert [proposers[key] for key in world.keys] == [10, 20, 30, 40]
 
 
+@pytest.mark.slow
 @engines
-@pytest.mark.full
-@pytest.mark.quick("pbft")
 def test_moving_stake_between_keys_gains_no_blocks(engine):
     """The owner of a fifth of the stake moves it among three keys in every block, some of which leave and return."""
     world, random = steady(engine, (200, 200, 200, 200, 198, 1, 1), term_ms=0), Random(1)

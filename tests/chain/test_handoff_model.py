@@ -96,7 +96,7 @@ def test_the_handoff_is_safe_with_a_faulty_engine(scenario):
     assert check_safety(Model(SCENARIOS[scenario])) > 1_000
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_handoff_is_safe_with_a_nondeterministic_application():
     assert check_safety(Model(NONDETERMINISTIC)) > 1_000
 

@@ -34,7 +34,7 @@ def test_deterministic_and_other_applications(tmp_path, capsys):
     assert (finding["effect"], finding["command"], finding["cause"]) == ("raises", "say(word='huge')", None)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_commands_that_fail_or_change_nothing_are_shown(tmp_path, capsys):
     commands = tmp_path / "commands.txt"
     commands.write_text("say 1\nsay red\n")
@@ -91,7 +91,7 @@ class Stock(Replicated):
         emit(b"added")  # a restart between two commands must not lose it
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_genesis_gets_its_arguments_and_malformed_calls_are_not_counted(capsys):
     assert run(["check-app", f"{__name__}:Stock", "--genesis-argument", "first=5", "--count", "60"]) == FINE
     assert "raised" not in capsys.readouterr().out
@@ -122,7 +122,7 @@ class Treasury(Stock):
         self.supply = supply
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_decimal_genesis_argument_keeps_its_digits():
     words = ["check-app", f"{__name__}:Treasury", "--count", "2", "--genesis-argument", "first=1", "--genesis-argument"]
     assert run([*words, f"supply={DIGITS}"]) == FINE

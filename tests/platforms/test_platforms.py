@@ -101,6 +101,7 @@ def test_windows_runs_the_in_memory_cluster_of_the_readme(windows, tmp_path):
     assert windows("-m", "example")
 
 
+@pytest.mark.slow
 def test_windows_runs_the_simulator(windows):
     windows("sim run --engine raft --seeds 0:2 --jobs 2")
 

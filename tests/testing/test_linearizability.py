@@ -279,6 +279,7 @@ def small_histories(draw):
     return operations
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(small_histories())
 def test_the_search_agrees_with_trying_everything(operations):

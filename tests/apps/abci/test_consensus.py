@@ -319,6 +319,7 @@ async def test_a_new_node_starts_from_a_snapshot(tmp_path, version, monkeypatch)
         assert new.application.state["values"] == old.application.state["values"]
 
 
+@pytest.mark.slow
 async def test_no_query_is_answered_after_a_crash_at_the_end_of_state_sync(tmp_path, monkeypatch):
     monkeypatch.setattr("bftkit.chain.protocol.sync.state_sync.RETRY_TIMEOUTS", 4)
     restore, restored = Importer.restore, []

@@ -379,6 +379,7 @@ async def test_a_cancelled_check_ends_before_the_next_block_is_executed(tmp_path
         await node.validator.wait_for_height(executed + 1)
 
 
+@pytest.mark.slow
 async def test_a_restarted_chain_continues_without_a_lost_validator_and_serves_snapshots(tmp_path):
     async with members(tmp_path, 2) as (node, lost):
         for each in (node, lost):

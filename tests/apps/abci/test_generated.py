@@ -250,6 +250,7 @@ def test_a_long_identifier_is_not_repeated():
         run(check_post, node, "", json.dumps({"id": "x" * LONG, "method": "health"}).encode())
 
 
+@pytest.mark.quick("websocket")
 @pytest.mark.parametrize("way", ["post", "form", "websocket"])
 def test_every_request_gets_a_short_and_well_formed_reply(way):
     with idle_node() as (node, run):

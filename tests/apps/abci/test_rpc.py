@@ -77,6 +77,7 @@ async def test_what_is_not_supported_says_so(node):
     assert "needs the WebSocket" in (await node.reply("subscribe"))["error"]["data"]
 
 
+@pytest.mark.slow
 async def test_no_argument_breaks_a_method(node):
     values = [None, 0, -1, "-1", 2**64, "9" * 18, 1.5, True, "", "\x00", "=", [], {}]
     for has_blocks in (False, True):

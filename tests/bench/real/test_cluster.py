@@ -51,6 +51,7 @@ def agents():
     return [each for each in psutil.Process().children() if "machines.agent" in " ".join(each.cmdline())]
 
 
+@pytest.mark.slow
 def test_a_chain_runs_across_two_machines_with_emulated_links_and_faults(client, tmp_path):
     network = even_network(link_ms=10).with_machines(uplink_mbit=(50,), downlink_mbit=(50,))
     faults = tuple(map(parse_fault, ["partition:n0@0-0.3", "kill:n1@0.5-0.8"]))

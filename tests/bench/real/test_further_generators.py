@@ -42,6 +42,7 @@ def test_the_total_has_every_generators_latencies_and_warnings():
     assert total.timeline == [Sample(0.5, 400, 1, 400, 10)]
 
 
+@pytest.mark.slow
 def test_the_calls_that_are_due_at_all_generators_are_the_samples(measure):
     found = measure("--workload signed --engine raft --validators 1 --workers 0 --generators 2 --rate 40")
     assert found["latency_ms"]["samples"] == pytest.approx(40, abs=2)

@@ -44,6 +44,7 @@ def test_the_work_of_each_member_counts_for_its_own_blocks():
     assert real.costs_per_block(before, {0: status(30, 300)}, 100, 500) == {}
 
 
+@pytest.mark.slow
 def test_a_chain_is_checked_after_a_swap_and_after_all_members_were_killed(measure):
     found = measure("--engine raft --validators 2 --seconds 1", "engine:pbft@0", "kill:n0+n1@0.5")
     assert {(event["kind"], event["target"]) for event in found["events"]} == {("swap", "pbft"), ("kill", "n0+n1")}
@@ -60,6 +61,7 @@ def test_signed_transactions_are_counted_once_despite_a_swap_and_a_killed_mempoo
     assert found["committed"] >= 20
 
 
+@pytest.mark.slow
 def test_a_leader_sends_no_more_than_its_uplink_carries(capsys, tmp_path):
     options = "--engine raft --validators 3 --term-ms 600000 --uplink-mbit 4 --downlink-mbit 50 --jitter-ms 1"
     load = "--payload 4096 --envelope 2 --outstanding 4 --seconds 2"

@@ -130,6 +130,7 @@ def overlapping_labels(plot):
     return outside + [(one[0], other[0]) for one, other in combinations(boxes, 2) if one[1].overlaps(other[1])]
 
 
+@pytest.mark.quick("settings3")
 @pytest.mark.full
 @pytest.mark.parametrize(
     "settings",
@@ -144,7 +145,6 @@ def overlapping_labels(plot):
         [{"validators": 4, "power": power, "leader_region": "sao-paulo"} for power in ("zipf", "3:1:1:1")],
     ],
 )
-@pytest.mark.quick("settings2", "settings3")
 def test_no_labels_overlap(settings):
     events = [
         RunEvent(1.0, "equivocate", "n0"),

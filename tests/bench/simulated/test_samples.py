@@ -37,6 +37,7 @@ def test_each_seed_begins_its_measurement_at_its_own_moment_of_a_term():
     assert moments[-1] - moments[0] > 500
 
 
+@pytest.mark.slow
 def test_repeats_cut_the_rounds_of_a_closed_loop_at_different_places():
     plan = replace(LIGHT, network=even_network(link_ms=100), outstanding=4, rate=None, seconds=1.0)
     interval = median_run(repeats_of(plan, 6)).spread.figures["throughput_tx_s"]

@@ -129,6 +129,7 @@ def files_are_watched_closely(monkeypatch):
     monkeypatch.setattr("bftkit.chain.config.watcher.SETTLE_S", 0.02)
 
 
+@pytest.mark.quick("4")
 @pytest.mark.parametrize("depth", [1, 4])
 async def test_no_transaction_is_lost_or_repeated_through_all_six_swaps(tmp_path, depth):
     chain = Chain(tmp_path, "pbft", depth)

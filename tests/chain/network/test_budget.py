@@ -49,6 +49,7 @@ async def within_share(share=roster.SHARE):
     assert max(after - before for before, after in pairwise(times)) < LONGEST_GAP_S
 
 
+@pytest.mark.quick("validator")
 @pytest.mark.parametrize("indices", [[None] * 16, [1]], ids=["strangers", "validator"])
 async def test_key_updates_take_only_a_share(indices):
     def prepare(index):
@@ -75,6 +76,7 @@ async def test_client_hellos_take_only_a_share():
                     await anyio.wait_readable(client)
 
 
+@pytest.mark.slow
 async def test_forged_knocks_take_only_a_share_and_a_validator_behind_them_gets_in():
     forger, honest = identity(), identity(1)
     forger.record = honest.record

@@ -179,6 +179,7 @@ async def test_a_sentry_forwards_only_while_it_lists_the_key():
         await until(lambda: not circuits_of(s) and not a.peers())
 
 
+@pytest.mark.quick("False")
 @pytest.mark.parametrize("is_private", [False, True])
 async def test_a_sentry_that_passes_the_dial_on_to_the_other_does_not_keep_its_place(is_private):
     async def first_only():

@@ -142,6 +142,7 @@ def turns(world: ChainWorld, terms: int) -> list[tuple[bool, int]]:
     return [(turn[-1] in world.checks.byzantine, took_ms) for turn, took_ms in times.items() if turn]
 
 
+@pytest.mark.quick("pbft-LastMoment-16")
 @pytest.mark.parametrize(
     ("engine", "strategy", "collect_above"),
     [

@@ -23,6 +23,7 @@ def ceiling(validators: int, uplink_mbit: float) -> float:
     return 125_000 * uplink_mbit / (validators - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("validators", "uplink_mbit"), [(7, 12.5), pytest.param(25, 50, marks=pytest.mark.slow)])
 def test_an_application_that_always_has_the_longest_block_gets_half_of_the_uplink_from_the_start(
     validators, uplink_mbit

@@ -71,7 +71,7 @@ def test_a_primary_that_delays_each_pre_prepare_leaves_a_fifth_of_the_rate(late_
     assert min(rate(world, 12_000), rate(world, 12_000)) > usual / 5
 
 
-@pytest.mark.quick("hotstuff")
+@pytest.mark.slow
 @engines
 def test_correct_leaders_end_their_terms_without_being_suspected(engine):
     """The terms end at each stage of a block."""

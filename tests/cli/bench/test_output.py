@@ -39,7 +39,7 @@ def test_the_command_of_a_result_repeats_it_and_overwrites_nothing(csv, plans, c
     assert [plan.rate for plan in plans[:2]] == [10, 20]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_saved_result_gives_the_same_files_without_measuring(plans, capsys):
     def into(directory):
         Path(directory).mkdir()

@@ -219,7 +219,7 @@ def test_a_failed_run_is_reported_and_is_the_only_one_to_be_repeated(plans, caps
     assert run(["bench", "run", "--engine", "pbft"]) == CHECK_FAILED
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_a_killed_parallel_sweep_resumes_with_the_same_results(capsys):

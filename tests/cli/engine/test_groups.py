@@ -8,7 +8,7 @@ from bftkit.cli.main import CHECK_FAILED, FINE, USAGE, run
 from bftkit.testing.conformance.report import PROPERTIES
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_conforming_engine_passes(capsys):
     assert run(["engine", "test", "solo", "--seeds", "1", "--json"]) == FINE
     printed = capsys.readouterr()

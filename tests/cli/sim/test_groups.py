@@ -24,7 +24,7 @@ def document(capsys) -> dict:
     return json.loads(out)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_campaign_has_the_keys_that_scripts_read(capsys):
     assert (
         run(["sim", "run", "--engine", "pbft", "--seeds", "4:6", "--profile", "network", "--jobs", "1", "--json"]) == 0

@@ -12,6 +12,7 @@ from tests.portions import one_in
 LOSSES = ("", "votes", "proposals", "view changes")
 
 
+@pytest.mark.quick("3-jolteon")
 @pytest.mark.full
 @pytest.mark.parametrize("rules", RULES)
 @pytest.mark.parametrize("views", one_in(2, [3, 7]))

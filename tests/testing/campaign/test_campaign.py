@@ -234,6 +234,7 @@ def test_an_own_engine_and_profile_run_in_any_executor():
     assert sums(run_campaign(range(4), **OWN, jobs=2)) == sums(here)
 
 
+@pytest.mark.slow
 def test_an_engine_that_processes_cannot_import_is_rejected():
     raft = load_engine("raft")
     own = {**SMALL, "engine": msgspec.structs.replace(raft, build=lambda *given: raft.build(*given))}

@@ -28,6 +28,7 @@ def journal_of(*entries: JournalEntry) -> Journal:
     return journal
 
 
+@pytest.mark.slow
 def test_a_run_becomes_one_page_with_all_its_events(tmp_path):
     journal = Journal()
     outcome = ChainSchedule(Choices(3), profile_of("all", 3), "raft", 2, journal=journal).finish()

@@ -11,8 +11,8 @@ from bftkit.testing.violation import rule_of
 from tests.testing.forgetful import FORGETFUL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 5, 9])
-@pytest.mark.quick("1")
 def test_a_recorded_case_replays_event_by_event_also_from_its_file(tmp_path, seed):
     case, outcome = record_case(seed, engine="pbft")
     assert outcome.trace_hash == run_schedule(seed, engine="pbft").trace_hash, "recording changes nothing"

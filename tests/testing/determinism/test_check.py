@@ -47,12 +47,14 @@ def test_scheduled_commands_and_hooks_are_checked_too(machine):
     assert (finding.effect, finding.cause) == ("state", "clock")
 
 
+@pytest.mark.slow
 def test_blocks_have_evidence_against_the_keys_that_the_genesis_names():
     finding = check_application(wrong.ClockInEvidence, count=10, genesis_arguments={"validator": b"v" * 32}).finding
     assert finding is not None
     assert (finding.effect, finding.cause) == ("state", "clock")
 
 
+@pytest.mark.slow
 def test_the_accounts_that_the_genesis_names_are_callers():
     founders = ["acme", "bb" * 32]
     verdict = check_application(wrong.Founders, count=30, genesis_arguments={"founders": founders})
@@ -78,6 +80,7 @@ def test_a_call_that_the_guard_stops_is_a_finding():
     assert "now()" in finding.detail and "in OwnClock.execute" in finding.detail
 
 
+@pytest.mark.slow
 def test_a_few_commands_are_enough_where_each_matters():
     finding = check_application(wrong.Global, wrong.words("red", "green", "blue"), count=3).finding
     assert finding is not None
@@ -101,6 +104,7 @@ def test_a_malformed_command_is_counted_if_the_user_gave_it():
     assert check_application(wrong.Raising, [b"five"], count=1).raised == {"Rejected": 1}
 
 
+@pytest.mark.slow
 def test_a_check_without_a_change_of_the_state_fails():
     assert not check_application(wrong.Deaf, count=9).ok
     verdict = check_application(wrong.Deaf, wrong.words("the magic word"), count=1)

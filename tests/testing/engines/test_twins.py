@@ -47,6 +47,7 @@ def test_scenarios_of_three_views_from_the_whole_space_do_no_harm():
     assert result.commits > 2 * result.scenarios
 
 
+@pytest.mark.slow
 def test_all_scenarios_of_one_view_and_some_of_two_do_no_harm():
     for views, step in ((1, 1), (2, 7)):
         plan = TwinsPlan("pbft", views=views)
@@ -59,6 +60,7 @@ def test_losses_and_restarts_on_top_do_no_harm():
     assert harmless(EVERYTHING, range(150)).views >= 440
 
 
+@pytest.mark.quick("no twins")
 @pytest.mark.parametrize(
     "plan",
     [
@@ -70,7 +72,6 @@ def test_losses_and_restarts_on_top_do_no_harm():
     ],
     ids=["eight views", "five members", "seven members", "no twins", "fast retransmission"],
 )
-@pytest.mark.quick("five members", "no twins", "fast retransmission")
 def test_other_groups_survive_too(plan):
     harmless(plan, range(15))
 
@@ -160,6 +161,7 @@ FIVE = TwinsPlan("pbft", members=5, seed=1)
 AIMED = TwinsPlan("pbft", losses=("", VOTES), aimed=True, seed=2)
 
 
+@pytest.mark.quick("forgetful_restart")
 @pytest.mark.parametrize(
     ("broken", "plan", "says"),
     [

@@ -2,6 +2,7 @@
 
 from itertools import product
 
+import pytest
 from msgspec.structs import replace
 
 from bftkit.chain.formats.block import EngineChoice
@@ -121,6 +122,7 @@ def test_each_epoch_is_attacked():
     assert len({move.split()[1] for move in world.adversary.made}) == 2
 
 
+@pytest.mark.slow
 def test_random_attacks_use_every_tactic():
     hits = set()
     for seed in range(8):
@@ -132,6 +134,7 @@ def test_random_attacks_use_every_tactic():
     assert hits == {f"adversary: {tactic}" for tactic in TACTICS}
 
 
+@pytest.mark.slow
 def test_half_of_the_default_seeds_are_attacked_and_replay_prints_the_moves(capsys):
     seeds = [seed for seed in range(200) if profile_of("all", seed).adversarial]
     assert 80 <= len(seeds) <= 120
@@ -139,6 +142,7 @@ def test_half_of_the_default_seeds_are_attacked_and_replay_prints_the_moves(caps
     assert "\nmove: epoch 0 on " in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_recorded_moves_replay_the_run():
     case, outcome = record_case(2, engine="hotstuff", profile=ATTACKED)
     assert case.run().trace_hash == outcome.trace_hash

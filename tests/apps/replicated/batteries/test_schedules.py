@@ -8,7 +8,7 @@ from tests.apps.replicated.batteries.schedules.__main__ import main
 from tests.apps.replicated.batteries.schedules.run import run_seed
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_no_bodies_overlap_tokens_rise_no_waiter_is_overtaken_and_no_job_is_lost():
     total = Counter[str]()
     for seed in range(6):

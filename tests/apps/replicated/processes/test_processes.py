@@ -25,6 +25,7 @@ def test_the_history_is_linearizable_through_faults_of_the_network_and_a_rolling
     kills(len(LINK_FAULTS), network=True, rolling=True).check()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.network
 @pytest.mark.anyio

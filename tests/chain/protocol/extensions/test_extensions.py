@@ -546,9 +546,8 @@ def test_validators_that_leave_with_their_extensions_only_delay_the_chain():
     assert last + 1 not in world.priced and last + 2 in world.priced
 
 
+@pytest.mark.slow
 @engines
-@pytest.mark.full
-@pytest.mark.quick("pbft")
 def test_the_price_stays_between_those_of_the_correct_validators(engine):
     priced = 0
     for seed in range(3):

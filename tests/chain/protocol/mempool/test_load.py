@@ -109,8 +109,7 @@ def reasons_of(world: MempoolWorld) -> Counter[str]:
     return Counter(each.reason for node in world.nodes for each in node.outcomes.values() if each.reason)
 
 
-@pytest.mark.quick("False")
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("evicts", [True, False])
 def test_at_three_times_its_capacity_a_chain_refuses_the_surplus_and_commits_the_rest_soon(evicts):
     world = limited(evicts=evicts)
@@ -153,8 +152,7 @@ def test_transactions_that_the_leaders_omit_do_not_close_the_entrance():
     assert not reasons_of(world)
 
 
-@pytest.mark.quick("mixed")
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("fee", [lambda number: number, lambda number: number * 7_919 % 1_000], ids=["rising", "mixed"])
 def test_an_overload_with_different_priorities_does_not_fill_the_pool(fee):
     world = limited()

@@ -44,6 +44,7 @@ class Lottery(Replicated):
         self.winner = os.urandom(8)
 
 
+@pytest.mark.quick("1-pbft")
 @pytest.mark.parametrize(("seed", "engine"), [(1, "pbft"), (2, "hotstuff"), (3, "raft")])
 def test_a_schedule_passes_and_is_linearizable_by_an_independent_model(seed, engine):
     schedule = ClassSchedule(APPLICATION, None, Choices(seed), profile_of("all", seed), engine, 4)
@@ -86,7 +87,7 @@ def test_a_class_that_cannot_start_is_an_error_and_not_a_violation():
         run_schedule(0, genesis_arguments={"cash": 1})
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_another_process_replays_a_seed_with_the_same_events():
     outcome = run_schedule(5, profile="byzantine", application=APPLICATION)
     words, environment = outcome.replay.split()[1:], os.environ | {"PYTHONHASHSEED": "5"}
