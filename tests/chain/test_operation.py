@@ -27,6 +27,7 @@ from bftkit.chain.formats.block import MAX_PAYLOAD_BYTES
 from bftkit.chain.formats.messages import CODEC, EngineMessage
 from bftkit.chain.monitoring import reporter
 from bftkit.chain.network.memory import MemoryTransport
+from bftkit.chain.protocol.key.inquiry import SILENCE_MS
 from bftkit.chain.storage.store import ChainStore
 from bftkit.errors import BlockPruned, CorruptLog, StorageFull
 from bftkit.testing import LocalChain
@@ -292,6 +293,18 @@ async def test_a_failing_signer_gives_a_warning_and_signs_again_later(sign, mess
 async def test_a_node_whose_key_fails_at_the_start_says_why_it_has_no_peers(tmp_path):
     async with Validator(ValidatorConfig(GENESIS, tmp_path), ExternalKey(unplugged), Notary()) as validator:
         await until(lambda: any("before it can connect" in each.text for each in validator.status().troubles))
+
+
+@pytest.mark.slow
+async def test_a_lone_validator_listens_for_its_peers_only_once_its_key_has_let_it_connect(tmp_path):
+    config = ValidatorConfig(GENESIS, tmp_path, allowed_peers=[public_key(7)])
+    key, notary = ExternalKey(unplugged), Notary()
+    notary.pool.append(b"one")
+    async with Validator(config, key, notary) as validator:
+        await anyio.sleep(SILENCE_MS / 1_000 + 1)
+        key.sign, plugged_at = KEY.sign, anyio.current_time()
+        await validator.wait_for_height(1)
+        assert anyio.current_time() - plugged_at > SILENCE_MS / 1_000 - 1
 
 
 async def test_a_hung_key_blocks_neither_the_start_nor_the_event_loop_nor_the_stop(tmp_path):

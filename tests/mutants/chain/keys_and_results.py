@@ -30,6 +30,14 @@ def _taking_all_for_level(original):
     return lambda inquiry, own_height: original(inquiry, 10**15)
 
 
+def _content_with_one_answer(original):
+    return lambda inquiry, state, peers: 0 if inquiry._level_peers(state.height) else original(inquiry, state, peers)
+
+
+def _always_online(original):
+    return lambda inquiry, *, is_online: original(inquiry, is_online=True)
+
+
 def _taking_the_seat_at_once(original):
     def on_signer(node, *answer):
         node._may_take_seat = True
@@ -81,6 +89,19 @@ _LOST_LOGS = (
         "protocol.key.inquiry:Inquiry._level_peers",
         _taking_all_for_level,
         lost_logs.test_the_engine_waits_for_the_blocks_that_a_quorum_reports_but_not_for_those_of_a_liar,
+    ),
+    broken(
+        "a sole quorum listens on after the first answer",
+        "protocol.key.inquiry:Inquiry._wait_alone_ms",
+        _content_with_one_answer,
+        lost_logs.test_a_peer_that_is_set_back_with_the_founder_does_not_end_its_wait,
+    ),
+    broken(
+        "a sole quorum does not count the time before it can connect",
+        "protocol.key.inquiry:Inquiry.tick",
+        _always_online,
+        lost_logs.test_the_wait_of_a_lone_validator_omits_the_time_in_which_it_could_hear_nobody,
+        "offline",
     ),
     broken(
         "final blocks are searched for the key's own votes",

@@ -84,6 +84,10 @@ class Outboxes:
         """List the peers through which the default transport reaches all others."""
         return tuple(getattr(self._transport, "sentries", tuple)())
 
+    def is_online(self) -> bool:
+        """Return whether the transport dials and accepts. Only the default one may start before it does."""
+        return bool(getattr(self._transport, "is_online", True))
+
     def _outbox_of(self, peer: bytes) -> _Outbox:
         return self._outboxes.get(peer) or self._outboxes.setdefault(peer, _Outbox())
 

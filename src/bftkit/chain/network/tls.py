@@ -154,7 +154,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
         self._dials = Dials()
         self._patience = Patience()
         self._targets_changed = Signal()
-        self._has_started = False
+        self.is_online: bool = False
         """Whether the key has signed this run's record. Until then, the transport neither dials nor accepts."""
         self._key_trouble: Trouble | None = None
         self._batch: dict[Connection, list[bytes]] | None = None
@@ -211,7 +211,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     def troubles(self) -> list[Trouble]:
         """List the needed validators, seeds and sentries at which the last dials have failed."""
-        if not self._has_started:
+        if not self.is_online:
             return [] if self._key_trouble is None else [self._key_trouble]
         return self._dials.troubles(self._targets(), self._ticks)
 
@@ -300,7 +300,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     def _start(self, identity: Identity, listener: socket | None) -> None:
         self._identity = identity
-        self._has_started = True
+        self.is_online = True
         if listener is not None:
             self._sentry.start(self._tasks, {identity.record.address: local_address(listener)})
             self._tasks.start_soon(accept_knocks, listener, self._roster.strangers, self._on_knock, self._report)
@@ -385,7 +385,7 @@ class TlsTransport(anyio.AsyncContextManagerMixin):
 
     def _review_sentries(self) -> None:
         """Tell this node's sentries whom it admits, and its peers where those sentries are."""
-        if not (self._ward.sentries and self._has_started):
+        if not (self._ward.sentries and self.is_online):
             return
         self._ward.review(self._connections, self._roster.admitted)
         last = self._book.routes.get(self._own)

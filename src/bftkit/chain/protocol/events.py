@@ -115,6 +115,8 @@ class Connected(msgspec.Struct, frozen=True):
     """Those that neither the chain nor the operator has named. Their claims say nothing about this node's health."""
     sentries: tuple[bytes, ...] = ()
     """Those through which a hidden node reaches all others."""
+    is_online: bool = True
+    """Whether a peer could connect. The default transport must first get a signature from the key."""
 
 
 class Barrier(msgspec.Struct, frozen=True):

@@ -64,6 +64,8 @@ class Peers:
         """Those that are not strangers."""
         self.sentries: tuple[bytes, ...] = ()
         """Those through which this node reaches all others, if it is hidden."""
+        self.is_online: bool = True
+        """Whether a peer could connect."""
         self._foreign: dict[bytes, None] = {}
         """The connected peers whose last status had another protocol number."""
         self.expected_height: int = 0

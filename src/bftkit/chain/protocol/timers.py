@@ -53,8 +53,6 @@ class Timer(StrEnum):
     """The application's call has taken too long (`Calls`)."""
     KEY = auto()
     """The next request to a key outside this process (`Signing`)."""
-    INQUIRY = auto()
-    """A validator that is a quorum by itself stops waiting for its peers (`Inquiry`)."""
     FETCH = auto()
     """A request may move to another peer (`Fetcher`)."""
     SPREAD = auto()

@@ -178,7 +178,8 @@ class Driver:
         if now < self._peers_at:
             return None
         self._peers_at = now + PEERS_INTERVAL_MS
-        return events.Connected(self._outboxes.peers(), self._outboxes.strangers(), self._outboxes.sentries())
+        outboxes = self._outboxes
+        return events.Connected(outboxes.peers(), outboxes.strangers(), outboxes.sentries(), outboxes.is_online())
 
     # --- Outputs -----------------------------------------------------------------------------------------------------
 

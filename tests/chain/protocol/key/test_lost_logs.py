@@ -32,6 +32,7 @@ from bftkit.testing.simulator.engine_checks import EngineChecks
 from bftkit.testing.simulator.lost_data import DataLoss
 from bftkit.testing.simulator.world import ChainWorld
 from tests.chain.lone import OTHER, Lone
+from tests.chain.protocol.health.test_health import link
 from tests.chain.worlds import EXACT, engines
 
 
@@ -131,7 +132,7 @@ def test_an_emptied_founder_learns_of_its_votes_from_peers_that_have_pruned_them
     assert world.nodes[1].machine.first_block > 2
     loss_of(world, 0).strike()
     world.expect("the proof", lambda: "lost-log" in {each.code for each in founder.reports}, within_ms=5_000)
-    world.run_coarsely(2 * UNPROVED_MS, 10_000)
+    world.run(UNPROVED_MS + SILENCE_MS)
     assert founder.machine.ordering is None
 
 
@@ -233,6 +234,49 @@ def test_the_only_validator_of_the_genesis_waits_for_those_that_have_joined_it(h
     loss_of(world, 0).strike()
     world.expect_blocks(1)
     expect_needed(world, 0)
+
+
+def test_a_peer_that_is_set_back_with_the_founder_does_not_end_its_wait():
+    world = chain("pbft", (1, 0, 0, 0, 0), homes=False)
+    world.changes = lambda height: (world.stakes((1, 1, 1, 1, 0)) if height == 2 else None, None)
+    list_peers(world.nodes[0])
+    world.start()
+    world.expect_blocks(6)
+    for instance in (0, 4):
+        link(world, instance, 1, 2, 3)
+        loss_of(world, instance).strike()
+    world.run(SILENCE_MS - 1_000)
+    link(world, 0, 1, 2, 3, is_up=True)
+    expect_needed(world, 0)
+
+
+def test_a_dominant_validator_waits_for_all_others_or_for_five_seconds():
+    for absent, least_ms, most_ms in (((), 0, 500), ((2,), SILENCE_MS, SILENCE_MS + 500)):
+        world = running("pbft", (9, 1, 1), homes=False)
+        node = world.nodes[0]
+        for instance in (0, *absent):
+            world.nodes[instance].crash()
+        began_ms = world.now_ms
+        node.start()
+        world.expect("its engine", lambda node=node: node.machine.ordering is not None)
+        assert least_ms <= world.now_ms - began_ms <= most_ms
+
+
+@pytest.mark.parametrize("deafness", ["paused", "offline"])
+def test_the_wait_of_a_lone_validator_omits_the_time_in_which_it_could_hear_nobody(deafness):
+    world = chain("pbft", (1,), homes=False)
+    list_peers(node := world.nodes[0])
+    world.start()
+    world.run(100)
+    if deafness == "paused":
+        world.run_coarsely(4 * SILENCE_MS, 2 * SILENCE_MS)
+    else:
+        node.submit(Connected((), is_online=False))
+        world.run(4 * SILENCE_MS)
+        node.submit(Connected(()))
+    world.run(SILENCE_MS - 1_000)
+    assert node.machine.ordering is None
+    world.expect_blocks(1)
 
 
 @pytest.mark.parametrize("homes", [True, False], ids=["home", "no home"])

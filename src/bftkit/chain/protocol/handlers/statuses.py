@@ -82,6 +82,7 @@ def on_connected(node: Parts, event: Connected) -> None:
     """Greet the peers that are new."""
     new_peers = node.peers.on_connected(event.peers, event.strangers)
     node.peers.sentries = event.sentries
+    node.peers.is_online = event.is_online
     node.fetcher.forget(new_peers)
     if new_peers:
         node.repairs.end_pauses()

@@ -21,6 +21,7 @@ def on_tick(node: Parts) -> None:
     context.timers.set(Timer.TICK, context.clock.now + context.settings.tick_ms)
     node.peers.tick()
     node.arrivals.keep(node.peers.is_present)
+    node.abstention.inquiry.tick(is_online=node.peers.is_online)
     node.fetcher.tick()
     node.catch_up.keep_pieces(epoch)
     node.deliveries.tick(state, epoch)

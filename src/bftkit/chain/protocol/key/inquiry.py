@@ -18,7 +18,6 @@ from bftkit.chain.formats.encoding import hash_of
 from bftkit.chain.formats.messages import FetchLastVote, LastVote
 from bftkit.chain.formats.state import ChainState
 from bftkit.chain.protocol.context import Context
-from bftkit.chain.protocol.timers import Timer
 
 SILENCE_MS = 5_000
 """How long a validator that is a quorum by itself waits for answers. It exceeds a peer's pause between two dials."""
@@ -33,14 +32,12 @@ class Inquiry:
     def __init__(self, context: Context) -> None:
         clock = context.clock
         self._settings = context.settings
-        self._clock = clock
-        self._timers = context.timers
         self._outputs = context.outputs
         self._own = context.settings.key
         self.question: FetchLastVote = FetchLastVote(hash_of("inquiry", self._own, clock.wall_ms, clock.now))
         self._own_height = -1
-        self._reached_at = clock.now
-        """When this node has reached that height. Waits count from then, because the key may just have got power."""
+        self._waited_ms = 0
+        """How long the node has listened at that height. Only that counts, because the key may just have got power."""
         self._heights: dict[bytes, int] = {}
         """The height in each peer's first answer."""
         self.is_over: bool = False
@@ -69,6 +66,11 @@ class Inquiry:
         if not self.is_over and answer.nonce == self.question.nonce:
             self._heights.setdefault(peer, answer.height)
 
+    def tick(self, *, is_online: bool) -> None:
+        """Count the wait in ticks, so that it omits a pause of the process, and the time before the transport runs."""
+        if is_online and not self.is_over:
+            self._waited_ms += self._settings.tick_ms
+
     def advance(self, state: ChainState, connected: Iterable[bytes], *, is_patient: bool) -> None:
         """End the inquiry if the answers suffice.
 
@@ -79,22 +81,17 @@ class Inquiry:
         """
         if self.is_over:
             return
-        self._timers.cancel(Timer.INQUIRY)
         validators = state.validators
         if not self._may_be_needed(state):
             return
         if self._own_height != state.height:
             self._own_height = state.height
-            self._reached_at = self._clock.now
+            self._waited_ms = 0
         if not validators.is_quorum([self._own, *self._level_peers(state.height)]):
             return
-        if validators.is_quorum([self._own]):
-            deadline = self._deadline_alone(state, connected)
-            if deadline is not None and is_patient:
-                return
-            if deadline is not None and self._clock.now < deadline:
-                self._timers.set(Timer.INQUIRY, deadline)
-                return
+        wait_ms = self._wait_alone_ms(state, connected) if validators.is_quorum([self._own]) else 0
+        if wait_ms and (is_patient or self._waited_ms <= wait_ms):
+            return
         self.is_over = True
         self._has_ended_without_power = self._own not in validators
         self._heights = {}
@@ -107,14 +104,15 @@ class Inquiry:
         """List the peers that have reported no block that this node lacks."""
         return [key for key, height in self._heights.items() if height <= own_height]
 
-    def _deadline_alone(self, state: ChainState, connected: Iterable[bytes]) -> int | None:
-        """Return how long a validator that is a quorum by itself waits for its peers, or None if it has heard enough.
+    def _wait_alone_ms(self, state: ChainState, connected: Iterable[bytes]) -> int:
+        """Return how long a validator that is a quorum by itself waits for its peers, or 0 if it has heard them all.
 
         It may have been a quorum only at the beginning of the chain, so it believes any peer that claims to be ahead.
+        A peer that is level proves nothing, because it may have been set back too. And a node with configured peers
+        cannot tell when it has heard them all, because a seed names no key.
         """
         if self.peers_ahead(state.height):
-            return self._reached_at + max(UNPROVED_MS, self._settings.timeout_ms)
-        may_have_peers = len(state.validators.keys) > 1 or self._settings.expects_peers
-        if (may_have_peers and not self._heights) or self.unanswered(connected):
-            return self._reached_at + max(SILENCE_MS, self._settings.timeout_ms)
-        return None
+            return max(UNPROVED_MS, self._settings.timeout_ms)
+        if self._settings.expects_peers or self.unanswered([*state.validators.keys, *connected]):
+            return max(SILENCE_MS, self._settings.timeout_ms)
+        return 0
