@@ -74,8 +74,9 @@ async def test_a_validator_that_only_catches_up_makes_up_for_withheld_extensions
         outboxes.send = lambda peers, data, send=outboxes.send: has_type(data, Extended) or send(peers, data)
         await until(lambda: any("extensions" in node.validator.status().waiting_for for node in running[1:]))
         await late.start()
-        await nodes[1].validator.wait_for_height(goal := nodes[1].validator.status().height + 6)
-        assert address_of(late.home.key().public_key) in check_commits(nodes, 1)[goal]
+        await nodes[1].validator.wait_for_height(nodes[1].validator.status().height + 6)
+        address = address_of(late.home.key().public_key)  # a block can do without it while the withholder leads
+        await until(lambda: any(address in extenders for extenders in check_commits(nodes, 1).values()))
         assert all(violations(node.application.log) == [] for node in nodes)
 
 
