@@ -4,14 +4,16 @@ import contextvars
 import socket
 import threading
 from contextlib import AsyncExitStack, ExitStack
+from itertools import pairwise
 
 import anyio
 import pytest
 
 from bftkit.chain import Genesis, MemoryStorage, Validator, ValidatorConfig
-from bftkit.chain.network import sockets
+from bftkit.chain.network import dials, sockets
 from bftkit.chain.network.address_book import MAX_ADDRESS_LENGTH
 from bftkit.chain.network.handshake import KNOCK_BYTES, ward_label
+from bftkit.chain.protocol.key.inquiry import SILENCE_MS
 from bftkit.errors import ConfigurationError
 from tests.chain.inside import teach
 from tests.chain.network.peers import KEYS, PUBLIC, Node, at, identity, is_mesh, until
@@ -102,6 +104,16 @@ async def test_one_dial_passes_a_silent_address_and_a_family_that_the_machine_la
     with pytest.raises(TimeoutError):
         await sockets.connect("many.example:1")
     assert sorted(tried) == sorted(names["many.example"])
+
+
+@pytest.mark.parametrize("round_trip_s", [0.001, 0.3, 0.9])
+def test_a_peer_dials_a_host_that_has_dropped_its_packets_while_a_sole_quorum_listens(round_trip_s):
+    attempts, now = [], 0
+    for limit_s in (sockets.CONNECT_TIMEOUT_S, *sockets.RETRY_TIMEOUTS_S):
+        attempts += [now] * (limit_s > round_trip_s)
+        now += limit_s
+    longest_gap_s = max(later - earlier for earlier, later in pairwise([*attempts, now + dials.MAX_BACKOFF_S]))
+    assert longest_gap_s + round_trip_s < SILENCE_MS / 1_000
 
 
 @pytest.mark.parametrize("address", ["unknown.test:1", "999.1.1.1:1", "[::1%a..b]:1", "a..b:1", "[1.2]:1", "nonsense"])

@@ -15,8 +15,11 @@ from bftkit.errors import WireError
 MIN_BACKOFF_S: Final = 0.05
 """The delay after a first dial, in seconds. It doubles with each further one."""
 
-MAX_BACKOFF_S: Final = 4.0
-"""The longest delay, in seconds, before a peer that this node needs is dialled again."""
+MAX_BACKOFF_S: Final = 2.0
+"""The longest delay, in seconds, before a peer that this node needs is dialled again.
+
+A validator that is a quorum by itself relies on it: after its start, it listens for its peers only briefly.
+"""
 
 REFUSED_BACKOFF_S: Final = 60.0
 """The longest delay, in seconds, before a full node that has a peer dials a validator that has refused it."""

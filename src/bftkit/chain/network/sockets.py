@@ -24,8 +24,12 @@ BACKLOG: Final = 2_048
 CONNECT_TIMEOUT_S: Final = 2.0
 """Time limit of the first attempt at each IP address of a host."""
 
-RETRY_TIMEOUTS_S: Final = (0.2,) * 20
-"""Time limits of the further attempts. A full backlog drops most of them, and the kernel would retry too rarely."""
+RETRY_TIMEOUTS_S: Final = ((0.2,) * 10 + (1.0,)) * 2
+"""Time limits of the further attempts.
+
+Most are short, because a full backlog drops most attempts, and the kernel would retry too rarely. The long ones are
+for a slow link, over which no short one can succeed.
+"""
 
 MAX_IPS: Final = 8
 """Number of a name's IP addresses that one dial tries. The next dial draws others."""

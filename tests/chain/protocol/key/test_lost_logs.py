@@ -214,6 +214,16 @@ def list_peers(node) -> None:
     node.settings = changed(node.settings, expects_peers=True)
 
 
+@pytest.mark.parametrize("powers", [(1, 0), (9, 1, 1)], ids=str)
+def test_a_sole_quorum_with_listed_peers_stops_when_they_show_its_loss(powers):
+    world = running("pbft", powers, homes=False)
+    list_peers(node := world.nodes[0])
+    node.may_halt = True
+    loss_of(world, 0).strike()
+    world.run(2 * SILENCE_MS)
+    assert isinstance(node.error, LogLost)
+
+
 def grown(*, homes: bool) -> ChainWorld:
     """Return a chain that one validator has founded, and that three others have joined."""
     world = chain("pbft", (1, 0, 0, 0), homes=homes)

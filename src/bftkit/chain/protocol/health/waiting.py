@@ -118,7 +118,7 @@ def _for_inquiry(node: Parts, *, is_inquiring: bool) -> Waiting | None:
     if not is_inquiring:
         return None
     unanswered = node.abstention.inquiry.unanswered(node.state.validators.keys)
-    return Waiting("the heights of the other validators", unanswered)
+    return Waiting("the heights of the other validators" if unanswered else "peers that may be ahead", unanswered)
 
 
 def _for_consensus(node: Parts) -> Waiting | None:

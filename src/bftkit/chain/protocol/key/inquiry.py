@@ -12,7 +12,7 @@ A key that has just lost its power asks too, so that it can sign for its last bl
 later set in which it has power again, so it then asks anew.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from bftkit.chain.formats.encoding import hash_of
 from bftkit.chain.formats.messages import FetchLastVote, LastVote
@@ -20,7 +20,7 @@ from bftkit.chain.formats.state import ChainState
 from bftkit.chain.protocol.context import Context
 
 SILENCE_MS = 5_000
-"""How long a validator that is a quorum by itself waits for answers. It exceeds a peer's pause between two dials."""
+"""How long a validator that is a quorum by itself listens. A peer needs up to three seconds to dial it again."""
 
 UNPROVED_MS = 60_000
 """How long it waits for the next block of a peer that claims to be ahead. A false claim delays its start so long."""
@@ -71,13 +71,13 @@ class Inquiry:
         if is_online and not self.is_over:
             self._waited_ms += self._settings.tick_ms
 
-    def advance(self, state: ChainState, connected: Iterable[bytes], *, is_patient: bool) -> None:
+    def advance(self, state: ChainState, connected: Collection[bytes], *, is_patient: bool) -> None:
         """End the inquiry if the answers suffice.
 
         Args:
             state: The state after the last final block.
             connected: The connected peers whose answers count.
-            is_patient: Whether to wait for them without a limit, because the key could not sign anyway.
+            is_patient: Whether to wait for answers and blocks without a limit, because the key could not sign anyway.
         """
         if self.is_over:
             return
@@ -90,7 +90,7 @@ class Inquiry:
         if not validators.is_quorum([self._own, *self._level_peers(state.height)]):
             return
         wait_ms = self._wait_alone_ms(state, connected) if validators.is_quorum([self._own]) else 0
-        if wait_ms and (is_patient or self._waited_ms <= wait_ms):
+        if wait_ms and (self._waited_ms <= wait_ms or (is_patient and self._lacks_news(state, connected))):
             return
         self.is_over = True
         self._has_ended_without_power = self._own not in validators
@@ -104,7 +104,11 @@ class Inquiry:
         """List the peers that have reported no block that this node lacks."""
         return [key for key, height in self._heights.items() if height <= own_height]
 
-    def _wait_alone_ms(self, state: ChainState, connected: Iterable[bytes]) -> int:
+    def _lacks_news(self, state: ChainState, connected: Collection[bytes]) -> bool:
+        """Return whether no peer has answered yet, or an answer or a block is still to come."""
+        return not self._heights or bool(self.unanswered(connected) or self.peers_ahead(state.height))
+
+    def _wait_alone_ms(self, state: ChainState, connected: Collection[bytes]) -> int:
         """Return how long a validator that is a quorum by itself waits for its peers, or 0 if it has heard them all.
 
         It may have been a quorum only at the beginning of the chain, so it believes any peer that claims to be ahead.
