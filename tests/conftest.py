@@ -120,6 +120,12 @@ def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 
 @pytest.fixture
+def brief_inquiry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a validator that is a quorum by itself listen for only one leader timeout when it starts."""
+    monkeypatch.setattr("bftkit.chain.protocol.key.inquiry.SILENCE_MS", 0)
+
+
+@pytest.fixture
 def in_empty_directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     """Change to a new directory, so that sweeps in parallel tests do not resume from each other's files."""
     monkeypatch.chdir(tmp_path_factory.mktemp("current"))

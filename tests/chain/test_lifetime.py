@@ -25,7 +25,7 @@ from tests.chain.test_operation import add, until
 from tests.chain.test_validator import GENESIS, KEY, NoPeers, Notary, alone
 from tests.ports import base_port
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("brief_inquiry")]
 
 
 def listening(notary, place, port) -> Validator:

@@ -44,6 +44,7 @@ def damage_of(validator: Validator) -> list[str]:
     return [each.text for each in validator.status().troubles if each.code is TroubleCode.DAMAGED_BLOCK]
 
 
+@pytest.mark.usefixtures("brief_inquiry")
 async def test_a_rotten_block_that_no_peer_has_is_named_and_blamed_on_no_peer(tmp_path, caplog):
     async with validator_at(tmp_path, notary := new_notary()) as old:
         await old.wait_for_height(LAST)
@@ -74,6 +75,7 @@ async def test_a_backup_that_finds_damage_says_to_repeat_it(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("reader", ["the application", "the user", pytest.param("nobody", marks=pytest.mark.slow)])
+@pytest.mark.usefixtures("brief_inquiry")
 async def test_a_rotten_block_comes_back_from_a_full_node(tmp_path, reader):
     notary, copy = new_notary(), Notary()
     async with validator_at(tmp_path, notary) as old, follower_of(old, tmp_path, copy) as new:

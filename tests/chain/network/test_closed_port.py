@@ -36,7 +36,7 @@ from tests.chain.network.peers import KEYS, PATIENCE_S, PUBLIC, Node, dial, iden
 from tests.chain.test_operation import add
 from tests.chain.test_validator import AsyncNotary
 
-pytestmark = [pytest.mark.anyio, pytest.mark.network]
+pytestmark = [pytest.mark.anyio, pytest.mark.network, pytest.mark.usefixtures("brief_inquiry")]
 
 GENESIS = Genesis("closed", {PUBLIC[0]: 1})
 

@@ -187,6 +187,7 @@ def test_two_keys_cannot_run_in_one_directory():
 @pytest.mark.anyio
 @pytest.mark.parametrize("left_out", [(), ("log",)], ids=["whole", "blocks"])
 @pytest.mark.parametrize("source", ["validator", "full node"])
+@pytest.mark.usefixtures("brief_inquiry")
 async def test_a_new_node_continues_from_a_copy_and_becomes_a_validator(tmp_path, source, left_out):
     network, keys = MemoryNetwork(), {name: SigningKey.generate() for name in ("validator", "full node", "new")}
     genesis, notaries = Genesis("archive", {keys["validator"].public_key: 1}), {name: Notary() for name in keys}

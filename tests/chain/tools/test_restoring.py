@@ -198,6 +198,7 @@ async def test_a_restored_node_that_changes_over_again_does_not_vote_with_its_ne
 
 
 @pytest.mark.parametrize("is_rotated", [True, False], ids=["rotated", "replaced"])
+@pytest.mark.usefixtures("brief_inquiry")
 async def test_the_next_key_of_a_restored_home_has_lost_its_log_too(tmp_path, is_rotated):
     def application():
         return Counting(powers={2: {public_key(1): 1, public_key(5): 9}})

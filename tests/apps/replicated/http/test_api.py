@@ -224,6 +224,7 @@ async def test_a_node_without_a_quorum_is_alive_but_serves_only_stale_reads():
         assert (await site.get("/livez", "")).status_code == 200
 
 
+@pytest.mark.usefixtures("brief_inquiry")
 async def test_a_full_node_that_no_quorum_admits_says_so_and_serves_only_stale_reads(monkeypatch):
     def node(key, *seeds, account=None, **settings):
         addresses = [each.validator.address for each in seeds]
