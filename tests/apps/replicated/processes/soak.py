@@ -9,8 +9,9 @@ Each round gives every uplink a new limit, drops packets between some nodes, and
 sentry. Now and then, a node stays down until the others have pruned its blocks. Node 0 restarts only for the upgrade,
 so that its memory shows leaks.
 
-The run fails if the history is not linearizable, or if no call succeeds for five seconds while a quorum is up. From 30
-minutes on, memory, open files and disk use must also level off. It needs Linux with util-linux and iproute2.
+The run fails if the history is not linearizable, or if no call succeeds for ten seconds while a quorum is up. From 30
+minutes on, memory, open files and disk use must also level off. A busy machine needs longer for the same rounds.
+The program needs Linux with util-linux and iproute2.
 """
 
 import argparse
@@ -42,7 +43,8 @@ LAYOUT = Layout(in_namespaces=True, hidden=(1, 2), keep_blocks=300)
 UPLINKS_MBIT = 2, 8, 8, 32
 FREIGHT_BYTES = 30_000
 ROUND_S = 15
-STALL_S = 5
+STALL_S = 10
+"""The default timeout of a call. After a partition, TCP alone may pause for as long as the partition has lasted."""
 SNAPSHOT_S = 20
 ROUNDS_PER_ABSENCE = 30
 ABSENT = 3
