@@ -112,7 +112,7 @@ def test_one_byzantine_validator_can_fork_a_majority_epoch():
         check_safety(Model(FORKED), [one_result])
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_only_one_branch_of_a_fork_can_leave_the_same_validators_at_the_same_height():
     assert check_safety(Model(FORKED), [one_exit, *ON_EACH_BRANCH]) > 1_000
 

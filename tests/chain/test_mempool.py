@@ -221,7 +221,7 @@ class Builder(Notary):
         return msgspec.msgpack.encode([self.own, *working]) if working else None
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_two_large_omitted_transactions_starve_no_others(anyio_backend):
     builders = [Builder(b"") for _ in range(4)]

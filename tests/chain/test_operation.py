@@ -196,7 +196,7 @@ async def test_a_payload_may_have_sixteen_mebibytes(anyio_backend):
         assert len((await chain.validators[2].block(height))[0].payload) == MAX_PAYLOAD_BYTES
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.network
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_sixteen_mebibytes_cross_the_default_transport_and_a_real_disk(anyio_backend, tmp_path):

@@ -209,6 +209,7 @@ async def test_lost_validators_are_left_out(tmp_path):
     assert chain.restart("--without", "n1")["restarts"] == 2
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_behind_goes_back_and_catches_up(tmp_path):
     chain = Chain(tmp_path, full_nodes=1)
     await chain.reach(1)
@@ -273,6 +274,7 @@ async def test_four_validators_whose_time_is_in_the_future_get_the_true_time(tmp
             assert validator.status_document().blocks[-1].time_ms < (time.time() + YEAR_S / 2) * 1_000
 
 
+@pytest.mark.slow
 async def test_a_node_without_snapshots_is_repaired_from_a_copy_as_the_warning_says(tmp_path):
     chain = Chain(tmp_path, 4)
     healthy, *_, lost = chain.homes

@@ -90,6 +90,7 @@ def test_our_messages_match_generated_classes(tmp_path, version):
     assert found == ONLY_IN["0.38" if version == "0.34" else "0.34"] | ADDED_LATER[version]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_counter_outlasts_two_swaps_and_two_kills(tmp_path):
     command = isolated([sys.executable, str(HERE / "counter_run.py"), install("0.34", tmp_path / "venv")])

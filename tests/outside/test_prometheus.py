@@ -238,6 +238,7 @@ class Pausable(AsyncNotary):
         return await super().execute(block)
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.processes

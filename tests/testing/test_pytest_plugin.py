@@ -40,6 +40,7 @@ def run(project: Path, *flags: str) -> str:
     return subprocess.run(command, cwd=project, capture_output=True, text=True, check=False).stdout
 
 
+@pytest.mark.slow
 def test_differing_golden_files_fail_until_the_flag_updates_them(project):
     first = run(project)
     assert "2 failed" in first

@@ -143,6 +143,7 @@ async def test_a_block_that_was_accepted_is_not_finalized_until_it_is_accepted_a
         assert violations(node.application.log) == []
 
 
+@pytest.mark.slow
 async def test_a_block_that_is_refused_for_good_is_finalized_once_the_application_has_ended(tmp_path, caplog):
     async with members(tmp_path) as [node]:
         node.edit_config("leader_timeout_ms = 400", "leader_timeout_ms = 60000")

@@ -14,7 +14,7 @@ from tests.apps.abci.parts import members, until
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
 
-@pytest.mark.quick("0.38-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "method"), [("0.34", "end_block"), ("0.38", "finalize_block")])
 async def test_an_application_derives_its_updates_from_the_rpc_during_a_block(tmp_path, version, method):
     """Xian removes each validator that the RPC lists and its state does not. A second removal would be invalid."""

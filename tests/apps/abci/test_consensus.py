@@ -180,6 +180,7 @@ async def test_an_application_that_refuses_a_shortened_proposal_may_shorten_it_i
         assert node.application.calls("finalize_block")[0].txs == [b"y=", b"y=", b"y=", b"z="]
 
 
+@pytest.mark.slow
 async def test_the_response_for_a_cancelled_proposal_is_read_and_dropped(tmp_path, monkeypatch):
     propose, cancelled = AbciApplication.propose, anyio.Event()
 

@@ -142,7 +142,7 @@ async def test_no_transaction_is_lost_or_repeated_through_all_six_swaps(tmp_path
         chain.expect_each_word_once()
 
 
-@pytest.mark.quick("pbft-hotstuff")
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [("pbft", "hotstuff"), ("hotstuff", "raft"), ("raft", "pbft")])
 async def test_a_validator_that_has_missed_a_swap_and_its_blocks_joins_from_a_snapshot(tmp_path, old, new):
     chain = Chain(tmp_path, old, depth=2)

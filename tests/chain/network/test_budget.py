@@ -123,6 +123,7 @@ async def test_requests_for_records_take_only_a_share():
                 await node.receive()
 
 
+@pytest.mark.slow
 async def test_light_validators_share_a_bounded_time_and_a_correct_one_is_still_heard():
     light = [identity() for _ in range(24)]
     with ExitStack() as stack:

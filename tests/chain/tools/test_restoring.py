@@ -141,6 +141,7 @@ async def test_a_restored_validator_signs_nothing_until_a_later_epoch(tmp_path):
         assert verify_backup(await nodes.save(4), nodes.genesis).header.height == 10
 
 
+@pytest.mark.slow
 async def test_a_restored_validator_that_repeats_a_restart_does_not_vote_again(tmp_path):
     async with running(tmp_path, [Counting() for _ in range(4)], term_ms=0) as nodes:
         await nodes.grow(2)

@@ -41,6 +41,7 @@ async def test_a_network_is_shown_by_name_and_the_exit_code_says_what_is_wrong(t
         assert (present["verdict"]["condition"], "node.toml" in broken["error"]) == ("cut-off", True)
 
 
+@pytest.mark.slow
 async def test_a_stalled_node_fails_the_command_the_probe_and_the_metric_and_names_the_cause(capsys):
     application = Notary()
     application.pool.append(b"payload")

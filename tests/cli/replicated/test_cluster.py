@@ -81,6 +81,7 @@ def test_a_hung_node_of_a_local_network_is_passed_over(tmp_path):
             Accounts([hung], {}, 120)
 
 
+@pytest.mark.slow
 def test_one_command_acts_for_a_local_network(cli, tmp_path, monkeypatch):
     def run_second_version(home):
         nodes.stop(home)

@@ -96,7 +96,7 @@ inputs = st.one_of(
 )
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(inputs, max_size=40), st.sampled_from(["jolteon", "three_chain"]))
 def test_nothing_that_is_well_formed_makes_it_raise(things, rules):

@@ -34,6 +34,7 @@ def first_case(spec: EngineSpec) -> Case:
     return conformance_cases(spec, properties=["commitments"], members=[members_needed(spec.fault_model, 1)])[0]
 
 
+@pytest.mark.slow
 def test_a_precommit_without_a_lock_after_a_missed_proposal_is_reported_with_a_scenario_that_repeats_the_fork():
     spec = tendermint_spec(*FORKING["no lock without the proposal"])
     failure = first_case(spec).failure()

@@ -40,6 +40,7 @@ def test_the_usual_causes_are_found_and_named(machine, effect, cause):
     assert (finding.effect, finding.cause, finding.batch) == (effect, cause, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [wrong.ClockInTimer, pytest.param(wrong.ClockInHook, marks=pytest.mark.slow)])
 def test_scheduled_commands_and_hooks_are_checked_too(machine):
     finding = check_application(machine, [encode_call(machine.plan)] * 6, count=6).finding

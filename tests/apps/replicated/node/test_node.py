@@ -107,6 +107,7 @@ async def test_the_block_of_a_command_proves_its_state_and_neither_queries_nor_i
         assert node.validator.status().height == block.height
 
 
+@pytest.mark.slow
 async def test_an_executed_block_is_invisible_until_its_commit_and_a_stop_forgets_it():
     group, diary, is_executed, results = Group(1), Diary(), anyio.Event(), []
 

@@ -300,6 +300,7 @@ def test_a_full_node_that_gets_no_blocks_is_behind_and_so_is_the_node_behind_it(
     assert not status(world, 5).is_ready and not status(world, 6).is_ready
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_crashed", [True, False])
 def test_a_node_that_returns_is_not_ready_before_it_has_caught_up(has_crashed):
     world = settled(is_busy=True, term_ms=3_600_000)

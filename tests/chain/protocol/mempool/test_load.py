@@ -43,7 +43,7 @@ def test_a_full_node_sends_a_transaction_to_one_validator():
     assert gossip_per_byte(MempoolWorld((1,) * 7 + (0,), "pbft", Conditions()), [7], seconds=6) < 2.5
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_next_leader_does_not_get_what_an_open_block_holds():
     copies = {}
     for rechecks in 64, 1 << 30:  # with the second, each verdict may depend on the earlier ones
@@ -201,7 +201,7 @@ def test_a_leader_that_shows_its_block_only_to_a_transactions_holder_is_replaced
     world.expect("its block", lambda: height_of(world, 2, b"one"), 2_500)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_on_slow_links_below_capacity_a_transaction_does_not_go_to_all():
     world = MempoolWorld(7, "pbft", Conditions(uplink_mbit=4, delay_ms=100))
     assert gossip_per_byte(world, range(7), bytes_per_s=30_000, seconds=20) < 2.5

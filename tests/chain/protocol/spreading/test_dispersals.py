@@ -207,7 +207,7 @@ def test_a_relay_passes_on_only_one_share_of_a_block():
     assert world.sent[Shard, 1] == 1
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_validator_catches_up_although_the_chain_fills_all_uplinks():
     world = Watched(depth=4).learn()
     world.nodes[3].crash()
