@@ -132,7 +132,7 @@ def test_an_emptied_founder_learns_of_its_votes_from_peers_that_have_pruned_them
     assert world.nodes[1].machine.first_block > 2
     loss_of(world, 0).strike()
     world.expect("the proof", lambda: "lost-log" in {each.code for each in founder.reports}, within_ms=5_000)
-    world.run(UNPROVED_MS + SILENCE_MS)
+    world.run(2 * UNPROVED_MS)
     assert founder.machine.ordering is None
 
 
@@ -260,16 +260,16 @@ def test_a_peer_that_is_set_back_with_the_founder_does_not_end_its_wait():
     expect_needed(world, 0)
 
 
-def test_a_dominant_validator_waits_for_all_others_or_for_five_seconds():
-    for absent, least_ms, most_ms in (((), 0, 500), ((2,), SILENCE_MS, SILENCE_MS + 500)):
-        world = running("pbft", (9, 1, 1), homes=False)
-        node = world.nodes[0]
-        for instance in (0, *absent):
-            world.nodes[instance].crash()
-        began_ms = world.now_ms
-        node.start()
-        world.expect("its engine", lambda node=node: node.machine.ordering is not None)
-        assert least_ms <= world.now_ms - began_ms <= most_ms
+@pytest.mark.parametrize(("absent", "least_ms"), [((), 0), ((2,), SILENCE_MS)], ids=["all answer", "one is down"])
+def test_a_dominant_validator_waits_for_all_others_or_for_five_seconds(absent, least_ms):
+    world = running("pbft", (9, 1, 1), homes=False)
+    node = world.nodes[0]
+    for instance in (0, *absent):
+        world.nodes[instance].crash()
+    began_ms = world.now_ms
+    node.start()
+    world.expect("its engine", lambda: node.machine.ordering is not None)
+    assert least_ms <= world.now_ms - began_ms <= least_ms + 500
 
 
 @pytest.mark.parametrize("deafness", ["paused", "offline"])
@@ -286,6 +286,7 @@ def test_the_wait_of_a_lone_validator_omits_the_time_in_which_it_could_hear_nobo
         node.submit(Connected(()))
     world.run(SILENCE_MS - 1_000)
     assert node.machine.ordering is None
+    assert "peers that may be ahead" in status_of(node.machine).waiting_for
     world.expect_blocks(1)
 
 
